@@ -18,6 +18,7 @@ from msgspec import structs
 
 from amends._shared import headers
 from amends._shared.batching import StreamEndedError
+from amends.v1.payload_marks_pb2 import RecoveredResponse
 from amends_coordinator.calls.channels import FRAMING_BYTES
 from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
@@ -233,6 +234,7 @@ def _barrier_headers(terms: BarrierTerms) -> Iterator[tuple[str, str]]:
         yield headers.FORWARD, "1"
     if terms.lacks_response:
         yield headers.LACKS_RESPONSE, "1"
+        yield headers.WRAP_RESPONSE, "1"
 
 
 def _ok_answer(
@@ -244,15 +246,17 @@ def _ok_answer(
 ) -> AttemptResult:
     if response is None:  # a broken server sent OK without a complete message
         return _unknown("OK", "the status was OK, but the response is missing")
-    if len(response) > limit_bytes:
+
+    recovered = _recovered_response(response, trailers) if request.barrier.lacks_response else None
+    if len(response if recovered is None else recovered) > limit_bytes:
         return _too_large(request, _over_limit(f"{len(response)} bytes", limit_bytes))
-    if request.barrier.lacks_response and headers.ACTION_RESPONSE in _by_key(trailers):
+    if recovered is not None:
         return AttemptResult(
             outcome=Outcome.REJECTED,
             status_code="OK",
             reason="RESPONSE_RECOVERED",
             message="the barrier returned the action's lost response, so the request is built again",
-            action_response=response,
+            action_response=recovered,
         )
     if not request.parses(response):
         return _unknown("OK", "the response's bytes don't parse as the method's response type")
@@ -279,6 +283,15 @@ def _ok_answer(
         # Another participant never had the action's row, so it has withheld nothing.
         row_withheld=is_withheld and request.participant == request.action_participant,
     )
+
+
+def _recovered_response(body: bytes, trailers: Iterable[tuple[str, str | bytes]]) -> bytes | None:
+    """Return the action's response if a barrier has sent it instead of running the compensation."""
+    with suppress(DecodeError):
+        wrapper = RecoveredResponse.FromString(body)
+        if wrapper.HasField("action_response"):
+            return wrapper.action_response
+    return body if headers.ACTION_RESPONSE in _by_key(trailers) else None
 
 
 def _size_problem(details: str, limit_bytes: int) -> str:
@@ -328,6 +341,10 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
 
     trailers = _by_key(error.trailing_metadata())
+    if message.endswith(headers.NEVER_RETRY_SUFFIX):
+        message = message.removesuffix(headers.NEVER_RETRY_SUFFIX)
+        trailers[headers.RETRY] = "never"
+
     raw_details = trailers.get(headers.STATUS_DETAILS)
     details = raw_details if isinstance(raw_details, bytes) else b""
     reason, metadata = error_info(details, lambda text: redact(text, secret))

@@ -62,6 +62,9 @@ type TryLater struct{ Message string }
 
 func (later *TryLater) Error() string { return later.Message }
 
+// recoveredField is the number of amends.v1.RecoveredResponse.action_response.
+const recoveredField = 18997
+
 // recovered rolls a compensation back, and gives the coordinator the action's response that its request lacked.
 type recovered struct{ response []byte }
 

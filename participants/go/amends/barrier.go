@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -478,8 +479,13 @@ func handle[Response proto.Message](
 	decided, err := decide(step)
 	var stored *recovered
 	if errors.As(err, &stored) {
-		// The bytes have the action's response type. Protobuf writes unknown fields unchanged.
+		// The bytes do not have the compensation's response type. Protobuf writes unknown fields unchanged.
 		carrier := none.ProtoReflect().New()
+		if step.wrapResponse {
+			tag := protowire.AppendTag(nil, recoveredField, protowire.BytesType)
+			carrier.SetUnknown(protowire.AppendBytes(tag, stored.response))
+			return carrier.Interface().(Response), nil
+		}
 		carrier.SetUnknown(stored.response)
 		return carrier.Interface().(Response), grpc.SetTrailer(ctx, metadata.Pairs(responseTrailer, "1"))
 	}

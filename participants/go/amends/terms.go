@@ -24,6 +24,7 @@ type terms struct {
 	rejectedCodes []string
 	replay        bool
 	lacksResponse bool   // the compensation's request was built without the action's response
+	wrapResponse  bool   // the coordinator accepts that response inside an amends.v1.RecoveredResponse
 	ifUnrecorded  string // set if the action is known to have happened: undoUnrecorded, or "refuse"
 	actionHashes  string // the request hashes that the action's row may have
 	undoKeys      string // the keys of other sagas' calls that undo this step
@@ -46,6 +47,7 @@ func (read *reader) terms() terms {
 		rejectedCodes: strings.Split(cmp.Or(read.optional("amends-rejected-codes"), defaultRejectedCodes), ","),
 		replay:        read.optional("amends-replay") != "",
 		lacksResponse: read.optional("amends-lacks-response") != "",
+		wrapResponse:  read.optional("amends-wrap-response") != "",
 		ifUnrecorded:  read.optional("amends-if-unrecorded"),
 		actionHashes:  read.optional("amends-action-hashes"),
 		undoKeys:      read.optional("amends-undo-keys"),

@@ -60,6 +60,8 @@ MAY_REPLAY = "amends-may-replay"
 """A step term: the action of this compensation has an unknown outcome, and may be replayed."""
 LACKS_RESPONSE = "amends-lacks-response"
 """A step term: this compensation's request has empty fields, because the action's response was lost."""
+WRAP_RESPONSE = "amends-wrap-response"
+"""A step term: the coordinator accepts that lost response inside an `amends.v1.RecoveredResponse`."""
 MARKS = "amends-marks"
 """The payload marks of a request that has a Python class. Other participants ignore it."""
 CHECKED_FIELDS = "amends-checked-fields"
@@ -70,6 +72,8 @@ CALL_STREAM = "amends-call-stream"
 CONDITIONAL = "conditional-compensation"
 """The `DIRECTION` of a compensation that must not run if the action's stored response matches `REJECTED_IF`. An older
 participant refuses it."""
+NEVER_RETRY_SUFFIX = " (amends-retry: never)"
+"""Repeats that trailer at the end of the status message, because the work would run twice if the trailer were lost."""
 
 # Trailers. The coordinator's core imports nothing, so it repeats the first three.
 EXECUTED = "amends-executed"
@@ -81,7 +85,8 @@ ROW_CHECKED = "amends-row-checked"
 """`1`, with `OK`: the participant has no barrier, or one that obeyed `amends-if-unrecorded`. Send it if that header
 comes with the target `other`, or the saga becomes `unproven`."""
 ACTION_RESPONSE = "amends-action-response"
-"""`1`, with `OK`, in answer to `amends-lacks-response`: nothing ran, and the body is the action's stored response."""
+"""`1`, with `OK`, in answer to `amends-lacks-response`: nothing ran, and the body is the action's stored response. A
+`RecoveredResponse` needs no trailer."""
 ABORT = "amends-abort-bin"
 """With `OK`: roll back, including this step. The value is the reason, in at most 512 bytes of UTF-8."""
 RETRY = "amends-retry"

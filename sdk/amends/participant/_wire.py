@@ -114,8 +114,12 @@ def masked(source: str, error: BaseException, *, participant: str = "") -> Refus
         if error.rejection is not None:
             no_retry = ((headers.RETRY, "no"),)
             return _with_reason(error.rejection, participant, grpc.StatusCode.UNKNOWN, str(error), no_retry)
-        trailers = ((headers.RETRY, "never"),) if error.forbids_retry else ()
-        return status(grpc.StatusCode.UNKNOWN, str(error), trailers, _retry_info(error.retry_after))
+        text = str(error)
+        trailers: Trailers = ()
+        if error.forbids_retry:
+            text = _cut_message(text, TEXT_LIMIT_BYTES - len(headers.NEVER_RETRY_SUFFIX)) + headers.NEVER_RETRY_SUFFIX
+            trailers = ((headers.RETRY, "never"),)
+        return status(grpc.StatusCode.UNKNOWN, text, trailers, _retry_info(error.retry_after))
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 
 
@@ -136,14 +140,19 @@ def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
 
 def error_reason(error: grpc.aio.AioRpcError) -> str:
     """Return the `ErrorInfo.reason` of an error, or "" if it has no readable one."""
-    serialized = next((value for key, value in error.trailing_metadata() or () if key == headers.STATUS_DETAILS), None)
+    return str(error_info(error.trailing_metadata()).reason)
+
+
+def error_info(trailers: Iterable[Pair] | None) -> error_details_pb2.ErrorInfo:
+    """Return the `ErrorInfo` in a status's trailers, or an empty one if they have no readable one."""
+    serialized = next((value for key, value in trailers or () if key == headers.STATUS_DETAILS), None)
     info = error_details_pb2.ErrorInfo()
     with suppress(DecodeError):
         if isinstance(serialized, bytes):
             for detail in status_pb2.Status.FromString(serialized).details:
                 if detail.Unpack(info):
-                    return str(info.reason)
-    return ""
+                    return info
+    return error_details_pb2.ErrorInfo()
 
 
 def cut_utf8(text: str, limit_bytes: int) -> bytes:

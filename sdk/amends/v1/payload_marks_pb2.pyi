@@ -49,6 +49,30 @@ class MarkedPayload(_message.Message):
 Global___MarkedPayload: _TypeAlias = MarkedPayload  # noqa: Y015
 
 @_typing.final
+class RecoveredResponse(_message.Message):
+    """What a barrier sends in place of a compensation's response, if it has run nothing. See `amends-wrap-response`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_RESPONSE_FIELD_NUMBER: _builtins.int
+    action_response: _builtins.bytes
+    """The stored response of the action, which may be empty. Unset: the bytes are the compensation's own response."""
+    def __init__(
+        self,
+        *,
+        action_response: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_action_response", b"_action_response", "action_response", b"action_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_action_response", b"_action_response", "action_response", b"action_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__action_response: _TypeAlias = _typing.Literal["action_response"]  # noqa: Y015
+    _WhichOneofArgType__action_response: _TypeAlias = _typing.Literal["_action_response", b"_action_response"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__action_response) -> _WhichOneofReturnType__action_response | None: ...
+
+Global___RecoveredResponse: _TypeAlias = RecoveredResponse  # noqa: Y015
+
+@_typing.final
 class PayloadMarks(_message.Message):
     """Describes one message. With marks, a field that is neither set nor listed was omitted. Without marks, an unset field
     is `None` or empty if its type allows that.

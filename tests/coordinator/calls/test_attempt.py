@@ -9,9 +9,11 @@ import grpc.aio
 import pytest
 from msgspec.structs import replace
 
+from amends.v1.payload_marks_pb2 import RecoveredResponse
 from amends_coordinator.calls.attempt import send
 from amends_coordinator.calls.call_stream import unary_call
 from amends_coordinator.calls.channels import channel_options
+from amends_coordinator.core.model.barrier import BarrierTerms
 from amends_coordinator.core.model.states import Outcome
 from tests.support.participant.attempts import compensation
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server
@@ -82,6 +84,29 @@ async def test_response_metadata_and_trailers(channel, handler):
     answer = await attempt(channel, step_time=1_000_000)
     assert (answer.outcome, answer.response, answer.abort_reason) == (Outcome.SUCCEEDED, b"cba", "fraud")
     assert handler.metadata["amends-step-time"] == "1970-01-01T00:00:01.000000Z"
+
+
+@pytest.mark.parametrize(
+    ("body", "trailers", "recovered"),
+    [
+        (RecoveredResponse(action_response=b"\n\x01a").SerializeToString(), (), b"\n\x01a"),
+        (RecoveredResponse(action_response=b"").SerializeToString(), (), b""),
+        (b"\n\x01a", (("amends-action-response", "1"),), b"\n\x01a"),
+        (b"\n\x01a", (), None),
+    ],
+    ids=["wrapped", "wrapped and empty", "from an older barrier", "the compensation's own"],
+)
+async def test_recovered_response_is_never_a_success(body, trailers, recovered):
+    """S4."""
+
+    async def transport(*_):
+        return body, trailers
+
+    call = replace(compensation(), barrier=BarrierTerms(lacks_response=True))
+    answer = await send(transport, call, timeout_s=TIMEOUT_S, ledger_name="t", limit_bytes=3)
+
+    assert answer.action_response == recovered
+    assert (answer.outcome is Outcome.SUCCEEDED) == (recovered is None)
 
 
 async def test_rejection(channel):

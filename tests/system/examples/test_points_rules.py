@@ -15,6 +15,7 @@ import pytest_asyncio
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from amends import ParticipantServer, barrier
+from amends.v1.payload_marks_pb2 import RecoveredResponse
 from points.service import Base, Points
 from points.v1.points_pb2 import GiveBackResponse, SpendResponse
 from tests.support.barrier.go_points import built, points_process
@@ -127,6 +128,10 @@ async def test_compensation_that_lacks_the_response_gets_it_and_runs_nothing(ser
     call = give_back(b"", metadata=Metadata(saga_id="lost", terms=(("amends-lacks-response", "1"),)).of("compensation"))
     assert SpendResponse.FromString(await call) == done
     assert (await call.trailing_metadata())["amends-action-response"] == "1"
+
+    terms = (("amends-lacks-response", "1"), ("amends-wrap-response", "1"))
+    wrapped = await give_back(b"", metadata=Metadata(saga_id="lost", terms=terms).of("compensation"))
+    assert SpendResponse.FromString(RecoveredResponse.FromString(wrapped).action_response) == done
     assert served.points_db.points(ann) == INITIAL_POINTS - 10
 
     await served.step("lost").give_back()

@@ -15,7 +15,15 @@ from google.protobuf.message import Message
 from amends._shared import headers
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
-from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
+from amends.participant._dispatch.call import (
+    GRPC_PREFIX,
+    Call,
+    Executor,
+    ReceivedRequest,
+    SentResponse,
+    ServedMethod,
+    served_method,
+)
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import failing_handler, mask_errors
 from amends.participant._dispatch.handler_contexts import ContextInThread
@@ -71,10 +79,12 @@ class ServedCalls(grpc.GenericRpcHandler):
 class StepInterceptor(grpc.aio.ServerInterceptor):
     """Runs the unary methods of your own `grpc.aio` server as saga steps.
 
-        server = grpc.aio.server(interceptors=[Authenticate(), StepInterceptor("payments")])
+        server = grpc.aio.server(interceptors=[Authenticate(), StepInterceptor("payments"), MapErrors()])
 
-    Put it last, because later interceptors count as part of the handler. gRPC's standard services, such as health, pass
-    through. Register the server with an `Announcer`, and stop both in this order:
+    Later interceptors count as part of the handler. So put it after authentication, and before an interceptor that maps
+    exceptions to status codes. gRPC's standard services, such as health, pass through.
+
+    Register the server with an `Announcer`, and stop both in this order:
 
         async with Announcer("payments", coordinator=..., address=..., servicers=[payments], capacity=100):
             await stopping.wait()
@@ -130,6 +140,7 @@ def _step_handler(
     method: ServedMethod, details: grpc.HandlerCallDetails, calls: StepCalls, threads: HandlerThreads
 ) -> Handler:
     request = ReceivedRequest(method)
+    response = SentResponse()
     metadata = by_key(details.invocation_metadata or ())
     is_step = headers.SAGA_ID in metadata
 
@@ -152,6 +163,8 @@ def _step_handler(
         if not isinstance(verdict, wire.Refusal):
             if is_step:
                 context.set_details("")  # the coordinator ignores a message with OK, and a long one would overflow
+            if trailers and is_step:
+                response.keep(context, trailers)
             return method.response.FromString(verdict.response)
         try:
             await context.abort(verdict.code, text, trailers)
@@ -159,7 +172,7 @@ def _step_handler(
             return method.response()  # the handler aborted the call itself, and gRPC has sent that status
 
     return grpc.unary_unary_rpc_method_handler(
-        answer, request_deserializer=request.read, response_serializer=method.response.SerializeToString
+        answer, request_deserializer=request.read, response_serializer=response.write
     )
 
 
@@ -177,11 +190,13 @@ class _BoundedContext:
         return getattr(self._context, name)
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
-        with suppress(NotInStep):
-            if (doubt := doubt_of_status(current_step(), code)) is not None:
-                raise doubt
         context = self._context
-        text, trailers = wire.fit(details or context.details(), trailing_metadata or context.trailing_metadata() or ())
+        trailing_metadata = trailing_metadata or context.trailing_metadata() or ()
+        with suppress(NotInStep):
+            if (doubt := doubt_of_status(current_step(), code, trailing_metadata)) is not None:
+                raise doubt
+
+        text, trailers = wire.fit(details or context.details(), trailing_metadata)
         context.set_trailing_metadata(trailers)
         await context.abort(code, text, trailers)
 

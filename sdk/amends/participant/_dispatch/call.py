@@ -87,6 +87,29 @@ class ReceivedRequest:
         return message
 
 
+class SentResponse:
+    """A response serializer that restores the trailers of amends.
+
+    `set_trailing_metadata` replaces all trailers. Suppose that a handler calls `abort_saga`, and an outer interceptor
+    then sets a request id: the saga would commit. The serializer is our only code that runs after that interceptor.
+    """
+
+    _context: Any = None  # Any: the stubs of the sync and asyncio contexts disagree about trailers
+    _trailers: wire.Trailers = ()
+
+    def keep(self, context: object, trailers: wire.Trailers) -> None:
+        """Remember the trailers that were set on `context`."""
+        self._context = context
+        self._trailers = tuple(pair for pair in trailers if pair[0].startswith("amends-"))
+
+    def write(self, response: Message) -> bytes:
+        """Serialize the response."""
+        if self._trailers:
+            others = (pair for pair in self._context.trailing_metadata() or () if pair not in self._trailers)
+            self._context.set_trailing_metadata((*others, *self._trailers))
+        return response.SerializeToString()
+
+
 class Executor:
     """Runs an async handler on the event loop. Subclasses run sync handlers in threads."""
 

@@ -25,7 +25,7 @@ import inspect
 import logging
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -34,7 +34,7 @@ import grpc
 
 from amends._inference.database_writes import EarlierAttempts
 from amends._shared import engine_events
-from amends._shared.headers import LACKS_RESPONSE, REPLAY
+from amends._shared.headers import LACKS_RESPONSE, REPLAY, WRAP_RESPONSE
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
@@ -67,6 +67,7 @@ from amends.participant.context import (
     step_of,
 )
 from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
+from amends.v1.payload_marks_pb2 import RecoveredResponse
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.handler_contexts import HandlerContext
@@ -198,7 +199,13 @@ class StepCalls:
             self._late_results.keep(step, verdict, is_lost=False)  # This reply may be too late as well.
         else:
             verdict = await run(call, step)
-        if isinstance(verdict, Answer) and self._skipped_its_guard(call, step):
+
+        if not isinstance(verdict, Answer):
+            return verdict
+        if verdict.is_of_action and WRAP_RESPONSE in call.metadata:
+            # The body must say that nothing ran. If only a trailer did, its loss would make this OK mean "undone".
+            return Answer(RecoveredResponse(action_response=verdict.response).SerializeToString())
+        if self._skipped_its_guard(call, step):
             return verdict._replace(unguarded=True)
         return verdict
 
@@ -370,7 +377,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
                 error = cancelled
         error = step.state.writes.review(error)
         if error is None or isinstance(error, grpc.aio.AbortError):
-            error = doubt_of_status(step, _context_status(call.executor.context).code) or error
+            context = call.executor.context
+            error = doubt_of_status(step, _context_status(context).code, context.trailing_metadata()) or error
 
     if step is not None and step.state.guard is not None:
         verdict = await _conclude(step.state.guard, call, step, returned, error)
@@ -523,11 +531,14 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
     return Answer(response, None if step is None else step.state.abort_reason)
 
 
-def doubt_of_status(step: StepContext, code: grpc.StatusCode) -> BaseException | None:
+def doubt_of_status(
+    step: StepContext, code: grpc.StatusCode, trailers: Iterable[wire.Pair] | None
+) -> BaseException | None:
     """Return the error that replaces a rejection code on the context, if the handler's writes contradict it."""
     if step.state.writes is None or not is_rejection(step, code):
         return None
-    refusal = Rejected(f"the handler ended with {code.name}", reason=code.name)
+    info = wire.error_info(trailers)
+    refusal = Rejected(f"the handler ended with {code.name}", reason=info.reason or code.name, metadata=info.metadata)
     reviewed = step.state.writes.review(refusal)
     return None if reviewed is refusal else reviewed
 
@@ -535,7 +546,10 @@ def doubt_of_status(step: StepContext, code: grpc.StatusCode) -> BaseException |
 def _context_rejection(context: HandlerContext, step: StepContext) -> Rejected | None:
     """Convert a rejection code set on the context to `Rejected`, so that the guard records it."""
     status = _context_status(context)
-    return with_code(Rejected(status.text), status.code) if is_rejection(step, status.code) else None
+    if not is_rejection(step, status.code):
+        return None
+    info = wire.error_info(context.trailing_metadata())
+    return with_code(Rejected(status.text, reason=info.reason or "REJECTED", metadata=info.metadata), status.code)
 
 
 def _context_status(context: HandlerContext) -> wire.Refusal:

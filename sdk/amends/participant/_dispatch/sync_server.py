@@ -11,7 +11,15 @@ import grpc
 from google.protobuf.message import Message
 
 from amends.participant import _wire as wire
-from amends.participant._dispatch.call import GRPC_PREFIX, Call, Executor, ReceivedRequest, ServedMethod, served_method
+from amends.participant._dispatch.call import (
+    GRPC_PREFIX,
+    Call,
+    Executor,
+    ReceivedRequest,
+    SentResponse,
+    ServedMethod,
+    served_method,
+)
 from amends.participant._dispatch.concurrency import CallsInFlight, run_sync, wait_in_thread
 from amends.participant._dispatch.error_masking import mask_sync_errors
 from amends.participant._dispatch.handler_contexts import SyncServerContext
@@ -28,10 +36,12 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
     """Runs the unary methods of your own sync gRPC server as saga steps.
 
         steps = SyncStepInterceptor("payments", capacity=16)
-        server = grpc.server(ThreadPoolExecutor(16), interceptors=[Authenticate(), steps])
+        server = grpc.server(ThreadPoolExecutor(16), interceptors=[Authenticate(), steps, MapErrors()])
 
-    Put it last, because later interceptors count as part of the handler. gRPC's standard services, such as health, pass
-    through. Register the server with a `SyncAnnouncer`, and give its `Announcer` the same `capacity`.
+    Later interceptors count as part of the handler. So put it after authentication, and before an interceptor that maps
+    exceptions to status codes. gRPC's standard services, such as health, pass through.
+
+    Register the server with a `SyncAnnouncer`, and give its `Announcer` the same `capacity`.
 
     Args:
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
@@ -66,6 +76,7 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
 
     def _handler_of(self, method: ServedMethod, metadata: dict[str, str | bytes]) -> Handler:
         request = ReceivedRequest(method)
+        response = SentResponse()
 
         def answer(message: Message, context: grpc.ServicerContext) -> Message:
             call = Call(method, metadata, request, message, _BlockingExecutor(SyncServerContext(context)))
@@ -74,10 +85,11 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
             context.set_trailing_metadata(trailers)
             if isinstance(verdict, wire.Refusal):
                 context.abort(verdict.code, text)
+            response.keep(context, trailers)
             return method.response.FromString(verdict.response)
 
         return grpc.unary_unary_rpc_method_handler(
-            answer, request_deserializer=request.read, response_serializer=method.response.SerializeToString
+            answer, request_deserializer=request.read, response_serializer=response.write
         )
 
 
