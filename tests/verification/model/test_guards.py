@@ -144,6 +144,7 @@ ADDED = replace(ALONE, redeploys=True, outages=False)
 QUEUED = replace(CALM, shape="C", lookup=False, queues=True)
 OLD_ROWS = Scenario(shape="C", old_rows="another request", outages=False)
 LOCKED = Scenario(shape="C", lookup=False, outages=False, locks="wait")
+RESOURCE = replace(CALM, shape="C-O", guarantee=KEY, names="free", lookup=True, rounds=2)
 WITHOUT = (
     Without("awaits_locks", _never, LOCKED, "S14"),
     Without("was_turned_away", _never, QUEUED, "S13"),
@@ -198,6 +199,10 @@ WITHOUT = (
     Without("try_later_is_charged", _never, replace(CALM, shape="C", try_later=True), "L1"),
     Without("try_later_is_charged", _even_in_an_outage, ALONE, "L1"),
     Without("found_nothing_to_undo", _not_found, replace(CALM, guarantee=KEY), "S4"),
+    Without("may_have_undone_earlier", _never, RESOURCE, "L1"),
+    Without("may_have_undone_earlier", _not_found, replace(CALM, guarantee=KEY), "S4"),
+    Without("may_be_foreign_work", _never, replace(RESOURCE, names="taken", already_done=True), "S4"),
+    Without("may_be_created_again", _never, RESOURCE, "S4"),
     Without("rests_on_assumption", _never, ALONE, "S4"),
     Without("may_double", _never, Scenario(shape="C", guarantee=NONE), "S3"),
     Without("may_double", _only_if_declared_none, Scenario(shape="C", guarantee=NONE, undeclared=True), "S3"),

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.locks import GRANTED_TIMEOUT_US
+from amends_coordinator.core.model.answer import CONFLICT
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.links import LOST_OUTCOME
@@ -83,6 +84,7 @@ class IntentKey(NamedTuple):
     instances: tuple[str, ...]
     child: ChildKey | None
     waits_for: str
+    was_refused: bool
     earlier: AttemptKey | None = None
 
 
@@ -201,9 +203,9 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         ended = max(last.end_time - now, -_oldest(step, intent.direction))
     created = max(intent.created_time - now, -window_us - _oldest(step, Direction.ACTION)) if window_us else 0
     is_action = intent.direction is Direction.ACTION
-    doubles = step.guarantee is Guarantee.NONE or window_us or not call.guarantee_declared
-    doubles = doubles or step.participant == REDEPLOYED
+    doubles = step.guarantee is not Guarantee.BARRIER or window_us or step.participant == REDEPLOYED
     matters = intent.direction is not Direction.LOOKUP and (is_action or (doubles and is_open) or intent.is_child)
+    matters = matters or intent.state is IntentState.NOTHING_TO_UNDO
     waits = None if intent.next_attempt_time is None else max(0, intent.next_attempt_time - now)
     return IntentKey(
         intent.step,
@@ -228,7 +230,15 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.instances,
         _child_key(intent) if intent.child_id else None,
         intent.waits_for,
+        is_action and is_open and _was_refused(step, intent),
     )
+
+
+def _was_refused(step: StepPlan, action: Intent) -> bool:
+    """Only a lookup asks whether an attempt was refused, and only for a compensation without a barrier."""
+    if step.lookup is None or step.compensation is None or step.guarantee is Guarantee.BARRIER:
+        return False
+    return any(attempt.outcome is Outcome.REJECTED or attempt.reason == CONFLICT for attempt in action.attempts)
 
 
 def _with_earlier(key: IntentKey, saga: Saga, now: int) -> IntentKey:
@@ -267,6 +277,7 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
             node=NODE,
             start_time=started,
             end_time=ended,
+            reason=CONFLICT if key.was_refused else "",
             barrier_missing=missing,
             restored=key.restored,
             instances=key.instances,

@@ -2,6 +2,7 @@
 
 Such a participant has no real state to compare with, so its `Truth` records what the answers prove. `memory` is DONE
 or SEALED once that is proven, `actions` marks an action that may have run, and `undo_runs` a compensated one.
+`undos` marks a compensation that may have run.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,7 +33,11 @@ def after_answer(truth: Truth, direction: Direction, answer: AttemptResult) -> T
     outcome = answer.outcome
     not_found = answer.status_code == "NOT_FOUND" and outcome in (Outcome.REJECTED, Outcome.REJECTED_SEALED)
     if direction is Direction.COMPENSATION:
-        return truth._replace(undo_runs=1) if outcome is Outcome.SUCCEEDED or (not_found and truth.actions) else truth
+        if outcome is Outcome.SUCCEEDED:
+            return truth._replace(undo_runs=1, undos=0)
+        if outcome is Outcome.UNKNOWN:
+            return truth._replace(undos=1)
+        return truth._replace(undo_runs=1) if not_found and (truth.actions or truth.undos) else truth
     if outcome is Outcome.SUCCEEDED:
         return truth._replace(memory=Memory.DONE, actions=0)
     if outcome is Outcome.REJECTED_SEALED and (direction is Direction.ACTION or not_found):
@@ -59,3 +64,6 @@ def unsupported_claims(saga: Saga, truths: Sequence[Truth]) -> Iterator[str]:
             yield f"S4: {step.name} counts as settled, but its effect may remain"
         if compensated and truth.actions and step.guarantee is not Guarantee.BARRIER and not saga.unproven:
             yield f"S4: {step.name} got neither an OK nor a seal, and the saga is not marked unproven"
+        is_undo_assumed = compensated and truth.undos and truth.memory is Memory.DONE
+        if is_undo_assumed and (step.guarantee is Guarantee.BARRIER or not saga.unproven):
+            yield f"S4: the compensation of {step.name} got no OK, and counts as proven"

@@ -80,7 +80,8 @@ class Facts:
         forgettable: Steps whose idempotency keys may have expired.
         landed: Steps whose action can no longer arrive late.
         settled_late: Steps whose lookup was trusted without a seal.
-        succeeded: Steps whose action is recorded as succeeded.
+        succeeded: Steps whose action is recorded as succeeded, unless an unknown attempt may have compensated it.
+        is_refused: A call is parked because its participant has refused it.
     """
 
     state: SagaState
@@ -93,6 +94,7 @@ class Facts:
     landed: tuple[int, ...]
     settled_late: tuple[int, ...]
     succeeded: tuple[int, ...]
+    is_refused: bool
 
 
 class Graph:
@@ -486,6 +488,7 @@ class Graph:
             landed=tuple(n for n, name in enumerate(names) if self.scenario.settle and self._has_landed(saga, name)),
             settled_late=tuple(n for n, name in enumerate(names) if _is_settled_late(saga, name)),
             succeeded=tuple(n for n, name in enumerate(names) if _has_succeeded(saga, name)),
+            is_refused=any(letter.reason == "REFUSED" for letter in saga.dead_letters),
         )
 
     def _has_landed(self, saga: Saga, name: StepName) -> bool:
@@ -535,6 +538,9 @@ def _is_excused(saga: Saga, name: StepName) -> bool:
 
 
 def _has_succeeded(saga: Saga, name: StepName) -> bool:
+    undo = saga.intent(name, Direction.COMPENSATION)
+    if undo is not None and undo.state is IntentState.NOTHING_TO_UNDO and undo.unsettled:
+        return False
     action = saga.intent(name, Direction.ACTION)
     return action is not None and action.state is IntentState.SUCCEEDED
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.answer import CONFLICT, AttemptResult
 from amends_coordinator.core.model.barrier import HANGING_ACTION, KEY_REUSED, NO_TERMS, BarrierTerms, IfUnrecorded
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import UNDO_ONLY, PollPlan
@@ -47,6 +47,7 @@ DECLINED = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b
 TOO_OLD = AttemptResult(outcome=Outcome.UNKNOWN, status_code="ABORTED", message="too old to know")
 REUSED = AttemptResult(outcome=Outcome.UNKNOWN, status_code="ABORTED", reason=KEY_REUSED)
 RECOVERED = AttemptResult(outcome=Outcome.REJECTED, reason="RESPONSE_RECOVERED", action_response=OK.response)
+CONFLICTS = {"": ALREADY_DONE, "unknown": replace(UNKNOWN, reason=CONFLICT), "succeeded": replace(OK, reason=CONFLICT)}
 MAX_COUNT = 2
 """Counters saturate here, because twice is as wrong as three times."""
 
@@ -284,6 +285,8 @@ class Participant:
         match Guarantee.BARRIER if truth.barrier_added else self.step.guarantee:
             case Guarantee.BARRIER:
                 yield from self._behind_barrier(truth, direction)
+            case Guarantee.KEY if self.scenario.names:
+                yield self._with_name(truth, direction)
             case Guarantee.KEY:
                 yield from self._with_key(truth, direction)
             case Guarantee.NONE:
@@ -386,6 +389,15 @@ class Participant:
                 yield from self._done(truth)
             case _:
                 yield NOT_FOUND, truth
+
+    def _with_name(self, truth: Truth, direction: Direction) -> tuple[AttemptResult, Truth]:
+        """Create, delete or get a resource. Deleting another's resource counts as an undo without an effect."""
+        exists = truth.standing or (self.scenario.names == "taken" and not truth.undo_runs)
+        if direction is Direction.ACTION:
+            return (CONFLICTS[self.scenario.conflicts], truth) if exists else (OK, _performed(truth))
+        if not exists:
+            return NOT_FOUND, truth
+        return OK, _undone(truth) if direction is Direction.COMPENSATION else truth
 
     def _with_nothing(self, truth: Truth, direction: Direction) -> Iterator[tuple[AttemptResult, Truth]]:
         match direction:

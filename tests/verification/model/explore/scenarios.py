@@ -387,10 +387,24 @@ def _locks() -> list[Scenario]:
     return found
 
 
+def _resources() -> list[Scenario]:
+    """A create, a get and a delete by name, with each way to report that the name exists."""
+    found: list[Scenario] = []
+    for names in ("free", "taken"):
+        base = replace(PLAIN, shape="C-O", guarantee=Guarantee.KEY, names=names, rounds=2, timeouts=False)
+        found += [
+            base,
+            replace(base, already_done=True),
+            replace(base, conflicts="unknown"),
+            replace(base, conflicts="succeeded", lookup=False),
+        ]
+    return found
+
+
 TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays(), *_old_rows())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
-EVERYTHING += (*_queues(), *_locks())
+EVERYTHING += (*_queues(), *_locks(), *_resources())
 _FLOW, _BARRIERS = frozenset(FLOW), frozenset(BARRIERS)
 
 
@@ -408,7 +422,7 @@ def _is_in_the_slice(scenario: Scenario) -> bool:
         return True
     if scenario.shape in KINDS_ALONE:
         return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)
-    if scenario.bindings and scenario.shape == "(C|C)":
+    if scenario.names or (scenario.bindings and scenario.shape == "(C|C)"):
         return True
     return scenario.shape in ("C-P", "P-R") or (scenario.shape == "(R|R)" and scenario.guarantee is Guarantee.KEY)
 

@@ -103,6 +103,9 @@ class Scenario:
         restores: The ledger is backed up at any moment, and restored at any later one.
         old_rows: Step b, or a saga's only step, meets the rows of an earlier saga with the same id: of "another
             request", or of the same request that was "undone".
+        names: The participant is a resource API, which recognizes a repeat only while the resource exists. The name
+            is "free", or "taken" by another's resource.
+        conflicts: An HTTP step calls that API, and reports its 409 as "unknown" or as "succeeded".
         queues: Calls wait for a slot, or are turned away (see queueing.py).
         locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
             timeout, or "refuse" to wait.
@@ -156,6 +159,8 @@ class Scenario:
     rolls: bool = False
     restores: bool = False
     old_rows: str = ""
+    names: str = ""
+    conflicts: str = ""
     queues: bool = False
     locks: str = ""
     attempts: int = 0
@@ -280,6 +285,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             timeout_us=FAR_US // 5 if scenario.long_attempts else TICK_US,
             retry=retry,
             already_done_codes=already_done,
+            may_ignore_key=bool(scenario.names) and not already_done,
             rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
             rejected_if="declined" if scenario.declines else "",
             idempotency_window_us=window_us,

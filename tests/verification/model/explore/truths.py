@@ -20,6 +20,8 @@ def contradictions(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Itera
     """Yield each claim of the saga's state that the participants contradict."""
     if graph.scenario.restores and facts.unproven:
         return  # anything may have happened after the backup
+    if graph.scenario.names and facts.state is SagaState.COMPENSATION_FAILED and facts.is_refused:
+        yield "L1: an operator must resolve a delete that has worked"
     if graph.scenario.replays:
         yield from _replayed(graph, truths)
     if facts.state is SagaState.COMMITTED:
@@ -47,7 +49,8 @@ def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[
         truth = truths[number]
         if step.kind is StepKind.READ_ONLY or facts.excused[number]:
             continue
-        if truth.effects == 0 or truth.undo_runs or truth.memory is Memory.PARTLY_DONE:
+        is_missing = truth.effects == 0 and graph.scenario.names != "taken"  # a get-or-create uses what it finds
+        if is_missing or truth.undo_runs or truth.memory is Memory.PARTLY_DONE:
             yield f"S3: committed, but {step.name} did not happen or was undone"
         elif truth.effects > 1 and not _is_admitted(step.guarantee, facts):
             yield f"S3: committed, and {step.name} happened more than once"
