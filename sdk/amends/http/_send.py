@@ -15,7 +15,7 @@ import httpx
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._client.effect import watch_of
-from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE
+from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE, UNKNOWN_ATTEMPTS
 from amends.http import _exchange
 from amends.http._libraries import AsyncClientLike, ClientLike, classes, library_of
 from amends.http._options import (
@@ -40,6 +40,9 @@ REPLY_SHARE = 0.1
 MAX_REPLY_S = 0.5
 CONNECT_SHARE = 0.9
 """A connection attempt times out before the exchange does, so that the request counts as not sent."""
+
+CONFLICTS = frozenset({409, 412})
+"""The answers to a create whose name is taken. 412 answers `If-None-Match: *`."""
 
 ResponseT = TypeVar("ResponseT")
 
@@ -301,9 +304,28 @@ class _Call:
 
         classifier = Classifier(self._what, self._scope.direction, self._options, is_write=self._write is not None)
         result = classifier.classify(exchange)
+        if exchange.response is not None and self._write is not None and self._scope.direction is Direction.ACTION:
+            self._note_conflict(exchange.response.status_code, result)
         if not isinstance(result, HttpOutcomeUnknownError):
             self._state = State.NOT_DONE if isinstance(result, NotDone) else State.SUCCEEDED
         return result
+
+    def _note_conflict(self, status: int, result: Result) -> None:
+        """Tell the coordinator if the API identifies this write by its resource's name, instead of by its key."""
+        if not isinstance(self._scope, _StepScope):
+            return
+        step = current_step()
+        is_conflict = status in CONFLICTS
+        if isinstance(result, HttpOutcomeUnknownError):
+            result.has_conflict = is_conflict
+
+        # Such an API would also accept an earlier attempt that arrives after the compensation.
+        accepts_conflicts = not CONFLICTS.isdisjoint(self._options.get("succeeded") or ())
+        with _lock:
+            if is_conflict or (accepts_conflicts and step.header(UNKNOWN_ATTEMPTS)):
+                step.state.conflicts |= {str(self._url)}
+            else:  # The handler may have repeated its write with a newer version of the resource.
+                step.state.conflicts -= {str(self._url)}
 
     def _key_may_expire(self, timeout_s: float | None) -> bool:
         lifetime = self._options.get("key_lifetime")

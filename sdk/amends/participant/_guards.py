@@ -27,12 +27,14 @@ class Answer(NamedTuple):
 
     Attributes:
         abort_reason: UTF-8. If set, it asks for the saga to be rolled back anyway.
+        has_conflict: the reply needs `headers.CONFLICT`.
         unguarded: the handler returned before it opened its guard, so an earlier attempt may have another response.
         is_of_action: a compensation did not run, and `response` is the stored response of its action.
     """
 
     response: bytes
     abort_reason: bytes | None = None
+    has_conflict: bool = False
     unguarded: bool = False
     is_of_action: bool = False
 

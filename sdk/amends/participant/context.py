@@ -133,6 +133,7 @@ class CallState:
 
     # Class-level defaults keep construction cheap. Most calls never set them.
     abort_reason: bytes | None = None
+    conflicts: frozenset[str] = frozenset()  # the URLs for which the reply needs `headers.CONFLICT`
     answered: bool = False
     guard: Guard | SyncGuard | None = None
     guard_start_s: float | None = None  # by `time.monotonic`

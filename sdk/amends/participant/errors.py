@@ -157,11 +157,13 @@ class OutcomeUnknownError(AmendsError):
             then compensates the step at once, and keeps the rejection's reason.
         retry_after: The requested delay before the next attempt, as for `TryLater`.
         forbids_retry: Another attempt of the action would repeat its work, so the coordinator makes none.
+        has_conflict: An API has said that the resource exists, so the lookup may find someone else's.
     """
 
     rejection: Rejected | None = None
     retry_after: timedelta | None = None
     forbids_retry: bool = False
+    has_conflict: bool = False
 
 
 class NotInStep(AmendsError):
