@@ -7,18 +7,20 @@ from typing import Any, NamedTuple
 
 from amends._operator.labels import is_launch, is_sleep, role_of
 from amends._shared.formats import cut, some_of
-from amends._shared.saga_functions import REPLY_INFIX, signal_of
+from amends._shared.saga_functions import REPLY_INFIX, WITHDRAWN, signal_of
 from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DIRECTION_LOOKUP, Intent, Saga
 
 _AWAITED = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED, Intent.STATE_UNKNOWN)
 
 
 def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
-    """Yield a title and a text for each fact about a function that no single call shows."""
+    """Yield a title and a text for each fact about a function that its list of calls would hide."""
     if saga.status:
         yield "status", saga.status
     if saga.function_error:
         yield "failing", saga.function_error
+    if withdrawn := [intent.step for intent in saga.intents if intent.last_error == WITHDRAWN]:
+        yield "withdrawn", f"the function cancelled {some_of(withdrawn)}, which will not run"
     if saga.function and saga.state == Saga.STATE_RUNNING:
         yield from _running_notes(saga)
     elif saga.untaken_signals:

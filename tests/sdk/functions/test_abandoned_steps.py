@@ -44,7 +44,10 @@ def race(shop, first, *, begin="pivot", method="call", patience=20 * SECOND, **o
 @on_virtual_time
 async def test_cancelled_call_to_a_provider_that_is_down_is_withdrawn(shop, begin, method, patience_s, attempt_s):
     first = shop.down_until(600, "first", attempt_s)
-    assert await commit(shop, race(shop, first, begin=begin, method=method, patience=patience_s * SECOND)) == []
+    warnings = await commit(shop, race(shop, first, begin=begin, method=method, patience=patience_s * SECOND))
+
+    must_succeed = begin == "pivot" and method == "call"
+    assert ["'first', which was withdrawn" in warning for warning in warnings] == [True] * must_succeed
     assert shop.log == ["begin", "second"]
 
 
@@ -361,6 +364,7 @@ async def test_cancelled_reminder_does_not_block_the_pivot(shop, method):
         await first_of(getattr(saga, method)("remind", reminder, compensation=False), saga.sleep("approval", SECOND))
         await saga.pivot("pay", shop.do("pay"))
 
-    assert await commit(shop, flow) == []
+    found = ["'remind', which was withdrawn" in warning for warning in await commit(shop, flow)]
+    assert found == ([True] if method == "call" else [])
     assert shop.log == ["pay"]
     assert now_s() < 10

@@ -10,6 +10,7 @@ from amends import (
     Compensated,
     OnUnknown,
     Rejected,
+    Retry,
     RunningSaga,
     StepFailed,
     StepGivenUp,
@@ -21,7 +22,7 @@ from tests.sdk.functions.shop import HOUR, MINUTE, Event, Item, now_s, on_virtua
 
 pytestmark = pytest.mark.virtual_time
 
-either_side = pytest.mark.parametrize("is_final", [False, True])
+either_side = pytest.mark.parametrize("is_past_pivot", [False, True])
 
 
 def failing_step(shop, error):
@@ -46,12 +47,12 @@ def failing_step(shop, error):
     ],
 )
 @on_virtual_time
-async def test_failure_is_raised_once_no_effect_is_left(shop, is_final, error, raised, undone):
+async def test_failure_is_raised_once_no_effect_is_left(shop, is_past_pivot, error, raised, undone):
     first = failing_step(shop, error)
 
     @shop.saga(timeout=3 * HOUR)
     async def flow(saga: RunningSaga, item: Item) -> Item:
-        await (saga.pivot if is_final else saga.call)("begin", shop.do("begin"))
+        await (saga.pivot if is_past_pivot else saga.call)("begin", shop.do("begin"))
         try:
             return await saga.try_call("pay", first, on_unknown=OnUnknown.COMPENSATE)
         except StepFailed as failed:
@@ -61,7 +62,7 @@ async def test_failure_is_raised_once_no_effect_is_left(shop, is_final, error, r
 
     assert (await shop.run(flow)).output == Item(raised.__name__)
     assert shop.log == ["begin", *undone, "fallback"]
-    assert (now_s() > 3_000) == (is_final and raised is StepGivenUp)
+    assert (now_s() > 3_000) == (is_past_pivot and raised is StepGivenUp)
 
 
 @on_virtual_time
@@ -140,22 +141,22 @@ async def test_race_with_a_timer_never_pays_two_providers(shop, first, log):
 
 @either_side
 @on_virtual_time
-async def test_compensate_undoes_each_step_of_a_name_once(shop, is_final):
+async def test_compensate_undoes_each_step_of_a_name_once(shop, is_past_pivot):
     @shop.saga()
     def flow(saga: SyncRunningSaga, item: Item) -> None:
         saga.call("deposit", shop.do("a"))
-        (saga.pivot if is_final else saga.call)("other", shop.do("other"))
+        (saga.pivot if is_past_pivot else saga.call)("other", shop.do("other"))
         for name in "bc":
             with suppress(StepRejected):
                 saga.try_call("deposit", shop.do(name, is_refused=name == "b"))
         saga.compensate("deposit")
         saga.sleep("replay", MINUTE)
         saga.compensate("deposit")
-        if not is_final:
+        if not is_past_pivot:
             raise Rejected("no")
 
-    assert isinstance(await shop.run(flow), Committed if is_final else Compensated)
-    assert shop.log == ["a", "other", "c", "undo c", "undo a"] + ([] if is_final else ["undo other"])
+    assert isinstance(await shop.run(flow), Committed if is_past_pivot else Compensated)
+    assert shop.log == ["a", "other", "c", "undo c", "undo a"] + ([] if is_past_pivot else ["undo other"])
 
 
 @pytest.mark.parametrize(("name", "error"), [("typo", "none has 'typo'"), ("deposit", "run it with try_call()")])
@@ -221,7 +222,7 @@ async def test_status_follows_the_function_but_not_its_suspensions(shop):
         assert (await handle.get()).status == "é" * 128
 
 
-def child_with_fallback(shop, error, *, is_final, **options):
+def child_with_fallback(shop, error, *, is_past_pivot, **options):
     first = failing_step(shop, error)
 
     @shop.saga()
@@ -230,9 +231,11 @@ def child_with_fallback(shop, error, *, is_final, **options):
 
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        await (saga.pivot if is_final else saga.call)("begin", shop.do("begin"))
+        await (saga.pivot if is_past_pivot else saga.call)("begin", shop.do("begin"))
         try:
-            await saga.try_call("pay", payment(item), compensation=None if is_final else shop.do("refund"), **options)
+            await saga.try_call(
+                "pay", payment(item), compensation=None if is_past_pivot else shop.do("refund"), **options
+            )
         except StepFailed:
             await saga.try_call("pay", shop.do("fallback"))
             await saga.sleep("replay", MINUTE)
@@ -242,8 +245,8 @@ def child_with_fallback(shop, error, *, is_final, **options):
 
 @either_side
 @on_virtual_time
-async def test_child_with_an_unproven_rollback_gets_no_fallback(shop, is_final):
-    async with shop.started(child_with_fallback(shop, KeyError(), is_final=is_final)) as handle:
+async def test_child_with_an_unproven_rollback_gets_no_fallback(shop, is_past_pivot):
+    async with shop.started(child_with_fallback(shop, KeyError(), is_past_pivot=is_past_pivot)) as handle:
         await asyncio.sleep(30)
         assert shop.log == ["begin", "undo failed"]
         (letter,) = (await handle.get()).dead_letters
@@ -255,8 +258,10 @@ async def test_child_with_an_unproven_rollback_gets_no_fallback(shop, is_final):
     ("error", "options"), [(Rejected("no"), {}), (KeyError(), {"on_unknown": OnUnknown.COMPENSATE})]
 )
 @on_virtual_time
-async def test_child_gets_a_fallback_if_its_rollback_is_proven_or_trusted(shop, is_final, error, options):
-    assert isinstance(await shop.run(child_with_fallback(shop, error, is_final=is_final, **options)), Committed)
+async def test_child_gets_a_fallback_if_its_rollback_is_proven_or_trusted(shop, is_past_pivot, error, options):
+    assert isinstance(
+        await shop.run(child_with_fallback(shop, error, is_past_pivot=is_past_pivot, **options)), Committed
+    )
     assert shop.log[-1] == "fallback"
 
 
@@ -285,3 +290,30 @@ async def test_rejection_from_an_outage_counts_as_given_up(shop, is_child, error
         assert (await handle.get()).given_up == is_given_up
         listed = [saga.saga_id async for saga in shop.rehearsal.client.list(given_up=True)]
     assert ("s" in listed) == is_given_up
+
+
+@pytest.mark.parametrize(
+    ("method", "declared", "outage", "is_answered"),
+    [
+        ("call", Retry(maximum_attempts=2), 5 * MINUTE, True),
+        ("call", Retry(total_timeout=MINUTE), 5 * MINUTE, True),
+        ("call", Retry(total_timeout=2 * HOUR), 65 * MINUTE, True),
+        ("try_call", Retry(maximum_attempts=2), 5 * MINUTE, False),
+    ],
+)
+@on_virtual_time
+async def test_declared_retry_ends_a_read_after_the_pivot_only_in_try_call(shop, method, declared, outage, is_answered):
+    @shop.service.step(read_only=True, retry=declared)
+    async def track(item: Item) -> None:
+        if now_s() < outage.total_seconds():
+            raise ConnectionError
+        shop.log.append("track")
+
+    @shop.saga(timeout=3 * HOUR)
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("pay", shop.do("pay"))
+        with suppress(StepGivenUp):
+            await getattr(saga, method)(track(item))
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert ("track" in shop.log) is is_answered

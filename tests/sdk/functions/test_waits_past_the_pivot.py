@@ -27,7 +27,9 @@ async def test_outage_of_one_branch_does_not_delay_the_sleep_of_another(shop, se
         await at(second_s + 5)
         assert shop.log == ["second"]
         assert isinstance(await shop.end(handle), Committed)
-    assert shop.rehearsal.warnings == []
+
+    found = ["wait 'delay_2' ended during step 'send'" in warning for warning in shop.rehearsal.warnings]
+    assert found == ([] if past_pivot else [True])
 
 
 @pytest.mark.parametrize("past_pivot", [False, True])

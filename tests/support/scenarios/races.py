@@ -73,6 +73,15 @@ async def fallback(saga: RunningSaga, _: Note) -> Note:
 
 
 @function
+async def abandoning(saga: RunningSaga, _: Note) -> Note:
+    await saga.pivot("charge", work(Note("charge")))
+    first = asyncio.create_task(saga.call("first", pay_after_outage(Note("first"))))
+    await saga.wait_for("cancel", Note)
+    first.cancel()
+    return await saga.wait_for("close", Note)
+
+
+@function
 async def stoppable(saga: RunningSaga, _: Note) -> None:
     await asyncio.gather(saga.wait_for("cancel", Note, past_pivot=True), saga.pivot("charge", work(Note("charge"))))
 
@@ -198,12 +207,12 @@ async def close(handle):
     return (await handle.result(BOUND)).text
 
 
-async def check_against(address, module=__name__):
-    """Return what `amends check` prints when it replays the unfinished sagas without a finding."""
+async def check_against(address, module=__name__, exit_code=0):
+    """Return what `amends check` prints when it replays the unfinished sagas."""
     command = [sys.executable, "-m", "amends.cli", "check", module, "--against", address]
     result = await asyncio.to_thread(subprocess.run, command, cwd=CHECKOUT, capture_output=True, text=True)
-    assert result.returncode == 0, result.stdout + result.stderr
-    return result.stderr
+    assert result.returncode == exit_code, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 async def main(address):

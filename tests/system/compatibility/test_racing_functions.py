@@ -153,3 +153,24 @@ async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_p
 
     assert "cancelled step 'first', which still took effect" in caplog.text
     assert not calls["stoppable"]
+
+
+async def test_check_names_a_saga_whose_pending_call_an_upgrade_would_withdraw(eighth_release, tmp_path):
+    released = python_path(eighth_release)
+    async with (
+        node_process(tmp_path, f"sqlite:///{tmp_path / 'ledger.db'}", PYTHONPATH=released) as node,
+        worker_process(tmp_path, node.address, PYTHONPATH=released),
+        races.serving_steps(node.address),
+        SagaClient(node.address) as client,
+    ):
+        await client.start(races.abandoning, Note(), saga_id="wanted")
+        cancelled = await client.start(races.abandoning, Note(), saga_id="cancelled")
+        await races.called("wanted", "down")
+        await races.called("cancelled", "down")
+        await cancelled.signal("cancel", Note())
+        await races.awaits_close(cancelled)
+
+        report = await races.check_against(node.address, exit_code=1)
+
+    assert "cancelled: this code cancels the pending step 'first'" in " ".join(report.split())
+    assert "without a problem: 1 of 2" in report

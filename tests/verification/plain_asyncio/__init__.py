@@ -8,8 +8,8 @@ The oracle runs the same code on plain asyncio. It adds only the documented rule
 steps. The saga must see its outcomes in the oracle's order, start each step at the same virtual time, and compensate
 the same steps. Each seed runs twice. The second time, runs end at random requests, which forces replays.
 
-Some programs abandon a step's effect, or let a call overtake a wait. They must get a warning or an error that names
-that step or wait. A program that follows the guides must get neither.
+Some programs abandon a step's effect, lose a step by cancelling it, or keep an early wait open beside later calls. They
+must get a warning or an error that names that step or wait. A program that follows the guides must get neither.
 
 The test draws another program if two events come within 20 ms, because either order would be correct. That margin grows
 by 12 s for each wait that can end only once the function is suspended.

@@ -1,7 +1,9 @@
 """Compares what a saga function did, and what amends said about it, with the oracle."""
 
 ABANDONED = "which still took effect"
-OVERTAKEN = "past_pivot=True"
+WITHDRAWN = "which was withdrawn"
+OVERTAKEN = "began a call although"
+INTERRUPTING = "ended during step"
 
 
 def differences(expected, observed):
@@ -28,7 +30,12 @@ def outcome_differences(expected, observed):
 
 def report_differences(expected, observed):
     """Each report must name a real mistake, and a saga that commits must report each kind of mistake."""
-    mistakes = {ABANDONED: expected.abandoned, OVERTAKEN: expected.overtaken}
+    mistakes = {
+        ABANDONED: expected.abandoned,
+        OVERTAKEN: expected.overtaken,
+        WITHDRAWN: expected.lost,
+        INTERRUPTING: expected.interrupting,
+    }
     for report in observed.reports:
         if not any(text in report and f"'{name}" in report for text, names in mistakes.items() for name in names):
             yield f"false report: {report}"

@@ -27,6 +27,7 @@ class Interpreter:
 
             for branch in program.spanning:
                 group.create_task(self._evaluate(branch))
+            timer = group.create_task(self._evaluate(program.deadline)) if program.deadline else None
             # A retriable step passes the point of no return when it begins, and a pivot when it succeeds.
             if listener is not None and program.pivot.kind == "retriable":
                 listener.cancel()
@@ -35,7 +36,13 @@ class Interpreter:
                 listener.cancel()
 
             self._compensatable_kinds = ("try_call",)
-            await self._evaluate(program.after_pivot)
+            if timer is None:
+                await self._evaluate(program.after_pivot)
+            else:
+                sale = group.create_task(self._evaluate(program.after_pivot))
+                await asyncio.wait([sale, timer], return_when=asyncio.FIRST_COMPLETED)
+                sale.cancel()
+                timer.cancel()
         return self._seen
 
     async def _reject_on_cancel(self):
@@ -72,8 +79,8 @@ class Interpreter:
                 async with asyncio.TaskGroup() as group:
                     for child in node.children:
                         group.create_task(self._evaluate(child))
-            case "batch":
-                await self._all_or_nothing(node.children)
+            case "batch" | "careless_batch":
+                await self._batch(node)
             case "wait_each":
                 return await self._first_to_finish(node.children, len(node.children))
             case "race" | "careless_race" | "savepoint_race":
@@ -110,17 +117,18 @@ class Interpreter:
         async with slots:
             await self._evaluate(node)
 
-    async def _all_or_nothing(self, steps):
+    async def _batch(self, node):
         async def require(step):
-            if await self._evaluate(step) != "done":
+            if await self._evaluate(step) in ("rejected", "given_up"):
                 raise BatchFailedError
 
         try:
             async with asyncio.TaskGroup() as group:
-                for step in steps:
+                for step in node.children:
                     group.create_task(require(step))
         except* BatchFailedError:
-            await self._compensate(steps)
+            if node.kind == "batch":
+                await self._compensate(node.children)
 
     async def _first_to_finish(self, nodes, count):
         """Return the names of the first `count` nodes that finish, and cancel the others."""

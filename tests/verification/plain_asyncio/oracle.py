@@ -44,6 +44,9 @@ class Expected:
         compensated: The names of the nodes that were undone.
         abandoned: The steps that keep their effect, although the program has cancelled them.
         overtaken: The early waits that were over, and had not ended, when a step began.
+        interrupting: The early waits that ended during the outage of a step past the point of no return.
+        lost: The withdrawn steps whose effects would have stayed.
+        spared: The other withdrawn steps. Running and undoing them would only have taken time.
     """
 
     result: object = None
@@ -51,6 +54,9 @@ class Expected:
     compensated: list = field(default_factory=list)
     abandoned: list = field(default_factory=list)
     overtaken: set = field(default_factory=set)
+    interrupting: set = field(default_factory=set)
+    lost: list = field(default_factory=list)
+    spared: list = field(default_factory=list)
 
 
 @dataclass
@@ -59,6 +65,7 @@ class Step:
     begun: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task | None = None
     compensation: asyncio.Task | None = None
+    is_lasting: bool = False
     is_cancelled: bool = False
     is_stoppable: bool = False
     is_cleaned_up: bool = False
@@ -89,10 +96,10 @@ def now_s():
     return asyncio.get_running_loop().time()
 
 
-def draw_without_ties(random, is_wanted=lambda _: True):
+def draw_without_ties(random, is_wanted=lambda _: True, draw=draw_program):
     """Return a program that has only one correct order of events, and what it does."""
     while True:
-        program = draw_program(random)
+        program = draw(random)
         if is_wanted(program) and (expected := run(partial(PlainBackend().run, program))):
             return program, expected
 
@@ -207,11 +214,15 @@ class PlainBackend:
                 expected.compensated.append(step.node.name)
             if step.has_effect and step.is_cancelled and not step.compensation:
                 expected.abandoned.append(step.node.step)
+            if step.task.cancelled():
+                withdrawn = expected.lost if step.is_lasting else expected.spared
+                withdrawn.append(step.node.step)
         return None if self._clock.has_tie else expected
 
     async def call(self, node, seen_count):
         is_always_sent = node.kind in HARMLESS or (node.kind == "retriable" and self._is_past_pivot)
-        step = Step(node, is_stoppable=not is_always_sent)
+        is_lasting = node.kind == "reminder" or (node.kind == "call" and self._is_past_pivot)
+        step = Step(node, is_lasting=is_lasting, is_stoppable=not is_always_sent)
         step.task = asyncio.Task(self._execute(step, seen_count))
         self._steps.append(step)
         for savepoint in open_savepoints.get():
@@ -327,6 +338,8 @@ class PlainBackend:
         elif not self._begin_steps() and not self._attempt_count:
             self._clock.margin_s += SUSPENSION_S
             self._clock.note_event()
+            if any(step.is_running for step in self._steps):
+                self._expected.interrupting.add(ending.wait.node.signal or ending.wait.node.name)
             self._end(ending)
 
     def _endings(self):

@@ -56,7 +56,8 @@ class Program:
     """A saga function, and the time and name of each signal that it gets.
 
     `pivot` may also be a retriable step. Each of `spanning` is a branch whose wait begins before the pivot, and whose
-    step follows it. A listener rejects the saga if "cancel" arrives before the pivot.
+    step follows it. A listener rejects the saga if "cancel" arrives before the pivot. `deadline` is a wait that begins
+    before the pivot, and cancels `after_pivot`.
     """
 
     before_pivot: Node
@@ -65,10 +66,12 @@ class Program:
     spanning: tuple = ()
     has_listener: bool = False
     signals: tuple = ()
+    deadline: Node | None = None
 
     @property
     def roots(self):
-        return (self.before_pivot, self.pivot, self.after_pivot, *self.spanning)
+        roots = (self.before_pivot, self.pivot, self.after_pivot, *self.spanning)
+        return (*roots, self.deadline) if self.deadline else roots
 
     @property
     def nodes(self):
@@ -77,9 +80,12 @@ class Program:
     @property
     def follows_the_guides(self):
         """Whether every race compensates its losers, and every spanning wait says that it spans the pivot."""
+        racers = [node for race in self.nodes if race.kind == "race" for node in race.walk()]
         late_racers = [node for race in self.after_pivot.walk() if race.kind == "race" for node in race.walk()]
         return (
-            all(node.kind != "careless_race" for node in self.nodes)
+            self.deadline is None
+            and all(node.kind not in ("careless_race", "careless_batch") for node in self.nodes)
+            and not any(node.kind == "reminder" and node.outage_s for node in racers)  # It needs `try_call`.
             and all(node.kind != "call" for node in late_racers)  # It has no compensation there.
             and all(branch.children[0].past_pivot for branch in self.spanning)
         )
@@ -93,8 +99,8 @@ def draw_program(random):
     branches = random.choices(BRANCHES, BRANCH_WEIGHTS, k=3)
     # Before the pivot, most careless races fail the run, which leaves little to compare.
     careful = [kind for kind in branches if kind != "careless_race" or random.random() < 0.3] or ["race"]
-    before = Generator(random, [kind for kind in leaves if kind != "retriable"], careful, is_final=False)
-    after = Generator(random, leaves, branches, is_final=True)
+    before = Generator(random, [kind for kind in leaves if kind != "retriable"], careful, is_past_pivot=False)
+    after = Generator(random, leaves, branches, is_past_pivot=True)
     depths = random.choice(((3, 2), (2, 2), (1, 3), (1, 1)))
     names = random.choices((*SIGNALS, "cancel"), weights=(6, 6, 1), k=random.randint(2, 8))
 
@@ -108,14 +114,33 @@ def draw_program(random):
     )
 
 
+def draw_cancelling_program(random):
+    """Draw an order whose work after the pivot is cancelled by a refused step, a queued signal or an early timer."""
+    after = Generator(random, ("call", "call", "reminder", "retriable"), GROUPS, is_past_pivot=True)
+    first = replace(after.tree("b0", 0), outage_s=random.choice((0, random.uniform(30, 400))))
+    work = Node("sequence", "work", children=(first, after.tree("b1", 1)))
+    program = Program(before_pivot=after.leaf("a", "call"), pivot=after.leaf("pivot", "pivot"), after_pivot=work)
+
+    match random.choice(("refusal", "signal", "timer")):
+        case "refusal":
+            gift = replace(after.leaf("gift", "try_call"), outcome="rejected")
+            return replace(program, after_pivot=Node("careless_batch", "b", children=(work, gift)))
+        case "signal":
+            billing = Node("sequence", "billing", children=(Node("signal", "item", signal="red"), work))
+            race = Node("careless_race", "b", children=(billing, Node("signal", "close", signal="blue")))
+            return replace(program, after_pivot=race, signals=((0.1, "red"), (random.uniform(0.2, 20), "blue")))
+        case _:
+            return replace(program, deadline=after.leaf("deadline", "sleep"))
+
+
 class Generator:
     """Draws the nodes of one side of the point of no return."""
 
-    def __init__(self, random, leaves, branches, *, is_final):
+    def __init__(self, random, leaves, branches, *, is_past_pivot):
         self._random = random
         self._leaves = leaves
         self._branches = branches
-        self._is_final = is_final
+        self._is_past_pivot = is_past_pivot
 
     def tree(self, name, depth):
         random = self._random
@@ -134,7 +159,7 @@ class Generator:
             children = (self.leaf(f"{name}0", random.choice(WAITS)), *racers)
         elif kind in SAVEPOINTS:
             leaves = (*WAITS, *("savepoint_call",) * 6)
-            inside = Generator(random, leaves, (*GROUPS, *GROUPS, *SAVEPOINTS), is_final=self._is_final)
+            inside = Generator(random, leaves, (*GROUPS, *GROUPS, *SAVEPOINTS), is_past_pivot=self._is_past_pivot)
             children = (inside.tree(f"{name}{number}", depth - 1) for number in numbers)
         else:
             children = (self.tree(f"{name}{number}", depth - 1) for number in numbers)
@@ -153,7 +178,7 @@ class Generator:
         outcomes = ["done"] * 4
         if kind in ("try_call", "savepoint_call"):
             outcomes += ["rejected", "given_up"]
-        elif not self._is_final:
+        elif not self._is_past_pivot:
             outcomes += ["rejected"]
         outage_s = random.uniform(*random.choice(DURATIONS_S[1:])) if random.random() < 0.3 else 0
         return Node(kind, name, self._seconds(), outage_s, random.choice(outcomes))

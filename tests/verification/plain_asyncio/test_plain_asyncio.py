@@ -8,6 +8,7 @@ from amends.participant._runs.coordinator import HandOverError
 from amends.participant._runs.worker import _RunSession
 from tests.verification.plain_asyncio.comparison import differences
 from tests.verification.plain_asyncio.oracle import draw_without_ties
+from tests.verification.plain_asyncio.programs import draw_cancelling_program, draw_program
 from tests.verification.plain_asyncio.rehearsed import rehearse
 
 pytestmark = pytest.mark.virtual_time
@@ -38,7 +39,8 @@ def with_replays(request, random, probability):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_function_matches_plain_asyncio(seed, replay_probability, monkeypatch):
     random = Random(seed)
-    program, expected = draw_without_ties(random)
+    draw = draw_cancelling_program if seed % 5 == 4 else draw_program
+    program, expected = draw_without_ties(random, draw=draw)
 
     for name in ("execute", "listen"):
         monkeypatch.setattr(_RunSession, name, with_replays(getattr(_RunSession, name), random, replay_probability))

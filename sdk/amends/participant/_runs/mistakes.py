@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from enum import StrEnum
 
-from amends._shared.saga_functions import MAX_STEPS
+from amends._shared.saga_functions import MAX_STEPS, STEP_CANCELLED
 from amends.participant._runs.branches import Branches
 from amends.participant._runs.endings import UNUSED_CALL
 from amends.participant._runs.history import History
 from amends.participant._runs.steps import AskedCall, AskedWait
-from amends.v1.saga_service_pb2 import EndRunRequest
+from amends.v1.saga_definition_pb2 import STEP_KIND_RETRIABLE
+from amends.v1.saga_service_pb2 import EndRunRequest, HistoryStep
 
 
 class Mistake(StrEnum):
@@ -18,9 +19,9 @@ class Mistake(StrEnum):
 
     DROPPED_CALL = f"never ran a call. {UNUSED_CALL}"
     IGNORED_REJECTION = (
-        "went on after one of its tasks raised Rejected with the reason %s. Rejected is no Exception, so test the"
-        " results of gather() with isinstance(result, BaseException). To go on deliberately, catch Rejected inside the"
-        " task"
+        "went on after one of its tasks raised Rejected with the reason %s. A listener cannot stop a pivot that has"
+        " begun, so cancel a saga with abort(). After gather(), test each result with isinstance(result,"
+        " BaseException). To go on deliberately, catch Rejected inside the task"
     )
     UNREAD_FAILURE = (
         "passed its point of no return without reading the failure of step %r. Await its task before the pivot or the"
@@ -33,6 +34,14 @@ class Mistake(StrEnum):
     CANCELLED_EFFECT = (
         "cancelled step %r, which still took effect. To fall back to another provider, use try_call() with retry="
         " instead of a race. If the effect may stay, use retriable() or call(..., compensation=False)"
+    )
+    WITHDRAWN_CALL = (
+        "cancelled step %r, which was withdrawn and will never run. If it must run, await it or, after the pivot, use"
+        " retriable(). A TaskGroup cancels its other tasks when one fails. If the step is optional, use try_call()"
+    )
+    INTERRUPTING_WAIT = (
+        "was past its point of no return when the earlier wait %s. If that wait cancels or expires an order, cancel it"
+        " when the pivot returns. If it should race the later steps, pass past_pivot=True"
     )
     OVERTAKEN_WAIT = (
         "began a call although its wait %r was over. A wait from before the point of no return does not interrupt the"
@@ -61,7 +70,15 @@ class Mistake(StrEnum):
     )
 
 
-AFFECT_MONEY = (Mistake.UNREAD_FAILURE, Mistake.UNREAD_EFFECT, Mistake.CANCELLED_EFFECT, Mistake.MISSING_BLOCK)
+AFFECT_MONEY = (
+    Mistake.UNREAD_FAILURE,
+    Mistake.UNREAD_EFFECT,
+    Mistake.CANCELLED_EFFECT,
+    Mistake.MISSING_BLOCK,
+    Mistake.IGNORED_REJECTION,
+    Mistake.WITHDRAWN_CALL,
+    Mistake.INTERRUPTING_WAIT,
+)
 """Someone may have to correct these sagas by hand, so a worker logs each one that commits."""
 
 
@@ -91,6 +108,24 @@ class Mistakes:
         self.add(mistake, subject)
         if self.report_now is not None:
             self.report_now()
+
+    def check_cancelled(self, step: AskedCall, outcome: HistoryStep) -> None:
+        if outcome.rejection.reason == STEP_CANCELLED and step.is_lost_if_withdrawn:
+            self.add(Mistake.WITHDRAWN_CALL, step.name)
+        # An effect that needs a cleanup gets no warning, because the run fails unless the function deals with it.
+        elif step.has_effect_to_read and not step.needs_cleanup:
+            self.add(Mistake.CANCELLED_EFFECT, step.name)
+
+    def check_early_wait(self, wait: HistoryStep, unfinished: Iterable[AskedCall]) -> None:
+        """Check the outcome of a wait that began before the point of no return.
+
+        An order has 30 minutes to be paid. The customer pays in the last one, and invoicing is down. The timer then
+        ends during the invoice's backoff, and the function takes the paid order for an expired one.
+        """
+        for step in unfinished:
+            was_sent = self._history.positions[step.name] < wait.earlier_step_count
+            if was_sent and (self._history.has_seen_point_of_no_return or step.stored_kind == STEP_KIND_RETRIABLE):
+                self.add(Mistake.INTERRUPTING_WAIT, f"{wait.name!r} ended during step {step.name!r}")
 
     def check_failures(self, ignored: Container[str] = ()) -> None:
         """Look for a failed step that should have stopped the saga."""

@@ -1,0 +1,175 @@
+"""A cancellation that loses work gets a warning for each saga, and the cure that the warning names works."""
+
+import asyncio
+
+import pytest
+
+from amends import Committed, Rejected, RunningSaga, StepFailed
+from amends._operator.functions import function_notes
+from amends.participant._runs.worker import Worker
+from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, on_virtual_time
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
+
+
+def order_with_a_refused_gift(shop, method="call", **options):
+    shipment = shop.down_until(600, "ship")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("pay", shop.do("pay"))
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(getattr(saga, method)("ship", shipment, **options))
+                group.create_task(saga.try_call("gift", shop.do("gift", 1, is_refused=True)))
+        except* StepFailed:
+            pass
+
+    return flow
+
+
+def sale_with_a_deadline(shop, method="call", cure=""):
+    invoice = shop.down_until(600, "invoice")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        async def sell():
+            await saga.pivot("pay", shop.do("pay", 1))
+            if cure == "cancel":
+                timer.cancel()
+            await getattr(saga, method)("invoice", invoice)
+            await saga.call("ship", shop.do("ship"))
+
+        timer = asyncio.create_task(saga.sleep("deadline", 20 * SECOND, past_pivot=cure == "past_pivot"))
+        sale = asyncio.create_task(sell())
+        await asyncio.wait([timer])
+        if not timer.cancelled():
+            sale.cancel()
+            await saga.call("expire", shop.do("expire"))
+        await asyncio.wait([sale])
+
+    return flow
+
+
+def order_with_a_late_listener(shop):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        async def listen():
+            await saga.sleep("change_of_mind", 2 * SECOND)
+            raise Rejected("too slow")
+
+        await asyncio.gather(listen(), saga.pivot("pay", shop.do("pay", 3)), return_exceptions=True)
+
+    return flow
+
+
+@pytest.mark.parametrize("options", [{}, {"compensation": False}])
+@on_virtual_time
+async def test_shipment_that_a_task_group_cancels_is_reported(shop, options):
+    async with shop.started(order_with_a_refused_gift(shop, **options)) as handle:
+        assert isinstance(await shop.end(handle), Committed)
+        notes = dict(function_notes(await handle.get()))
+
+    (warning,) = shop.rehearsal.warnings
+    assert shop.log == ["pay"]
+    assert "cancelled step 'ship', which was withdrawn" in warning
+    assert "retriable()" in warning
+    assert notes["withdrawn"] == "the function cancelled ship, which will not run"
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "log"),
+    [("retriable", {}, ["pay", "ship"]), ("try_call", {}, ["pay"]), ("call", {"read_only": True}, ["pay"])],
+)
+@on_virtual_time
+async def test_step_that_says_whether_it_must_run_gets_no_warning(shop, method, options, log):
+    assert isinstance(await shop.run(order_with_a_refused_gift(shop, method, **options)), Committed)
+
+    assert shop.log == log
+    assert shop.rehearsal.warnings == []
+
+
+@pytest.mark.parametrize(("method", "is_billed"), [("call", False), ("retriable", True)])
+@on_virtual_time
+async def test_item_whose_closing_signal_is_queued_is_billed_or_reported(shop, method, is_billed):
+    async def bill_each_item(saga):
+        while True:
+            await saga.wait_for("go", Event)
+            await getattr(saga, method)("bill", shop.do("bill"))
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("open", shop.do("open", 2))
+        await first_of(bill_each_item(saga), saga.wait_for("stop", Event))
+
+    async with shop.started(flow) as handle:
+        await at(1)
+        await handle.signal("go", Event("item"))
+        await handle.signal("stop", Event("close"))
+        assert isinstance(await shop.end(handle), Committed)
+
+    assert ("bill" in shop.log) is is_billed
+    assert any("step 'bill', which was withdrawn" in warning for warning in shop.rehearsal.warnings) is not is_billed
+
+
+@pytest.mark.parametrize("method", ["call", "try_call", "retriable"])
+@on_virtual_time
+async def test_timer_that_expires_a_paid_order_is_reported(shop, method):
+    assert isinstance(await shop.run(sale_with_a_deadline(shop, method)), Committed)
+
+    assert "ship" not in shop.log
+    assert "the earlier wait 'deadline' ended during step 'invoice'" in shop.rehearsal.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("cure", "log"), [("cancel", ["pay", "invoice", "ship"]), ("past_pivot", ["pay", "expire", "invoice"])]
+)
+@on_virtual_time
+async def test_timer_that_is_cancelled_or_meant_to_race_gets_no_warning(shop, cure, log):
+    assert isinstance(await shop.run(sale_with_a_deadline(shop, "retriable", cure)), Committed)
+
+    assert shop.log == log
+    assert shop.rehearsal.warnings == []
+
+
+@on_virtual_time
+async def test_timer_that_ends_while_the_first_retriable_step_awaits_its_turn_gets_no_warning(shop):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        pack = saga.call("pack", shop.do("pack", 20))
+        await asyncio.gather(pack, saga.retriable("ship", shop.do("ship")), saga.sleep("pause", 10 * SECOND))
+        await saga.sleep("replay", MINUTE)
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert shop.rehearsal.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("build", "text"),
+    [
+        (order_with_a_refused_gift, "was withdrawn"),
+        (sale_with_a_deadline, "the earlier wait"),
+        (order_with_a_late_listener, "abort()"),
+    ],
+)
+@on_virtual_time
+async def test_worker_warns_of_each_saga(shop, monkeypatch, build, text):
+    warned = set()
+    launch = Worker.launch
+
+    def warn(warning, saga_id):
+        if text in warning:
+            warned.add(saga_id)
+
+    async def launch_with_own_log(worker, *arguments):
+        worker.warn = warn
+        await launch(worker, *arguments)
+
+    monkeypatch.setattr(Worker, "launch", launch_with_own_log)
+    flow = build(shop)
+    async with shop.started(flow) as first:
+        second = await shop.rehearsal.client.start(flow, Item(), saga_id="t")
+        await shop.end(first)
+        await shop.end(second)
+
+    assert warned == {"s", "t"}
