@@ -28,6 +28,8 @@ from amends.protos import ANNOTATIONS, include_directory
 from amends.v1.annotations_pb2 import StepOptions
 
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
+EXPORTED_FOLDERS = ("amends/types/", "amends/replies/")
+"""`amends export` writes these protos. The SDK has no modules for them, so they are generated with their importers."""
 EXTRA = "add amends[cli] to your install command"
 COPIED_COMMENT = re.compile(
     r'(?P<head>:\n(?P<indent> +)""")(?!Missing associated documentation|Constructor\.\n)(?P<text>.*?)'
@@ -123,6 +125,12 @@ def _run_plugins(
     messages = [f"--python_out={staging}", f"--mypy_out=quiet:{staging}", f"--descriptor_set_out={descriptor_file}"]
     run_protoc(messages, names, includes)
     files = FileDescriptorSet.FromString(descriptor_file.read_bytes()).file
+
+    imported = {name for file in files for name in file.dependency if name.startswith(EXPORTED_FOLDERS)}
+    if missing := imported.difference(names):
+        _run_plugins([*names, *sorted(missing)], includes, handlers, staging, descriptor_file)
+        return
+
     refuse_unknown_methods(files)
     services = [file.name for file in files if file.service]
     if services:
