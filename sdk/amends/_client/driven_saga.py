@@ -274,9 +274,10 @@ class DrivenSaga(SagaReferences, ABC):
                 raise  # an earlier run committed with other steps
 
         if unaccepted and not saga.HasField("failure"):
-            session.transport.notices.warn(
-                f"saga {self.saga_id!r} commits steps that this run never requested or awaited: "
-                f'{cut(", ".join(unaccepted), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"'
+            session.transport.notices.warn_of_mistake(
+                self.saga_id,
+                "commits steps that this run never requested or awaited: "
+                f'{cut(", ".join(unaccepted), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"',
             )
 
         outcome = await self._wait(saga)

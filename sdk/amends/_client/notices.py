@@ -35,6 +35,7 @@ class Notices:
 
     Attributes:
         warn: Receives each warning.
+        on_mistake: Also receives each warning about a likely mistake, without the saga's id. A rehearsal sets it.
         on_outage: Receives the error when an outage starts, and None when it ends.
         cli_address: The `--coordinator` of a repair command.
         max_tick_s: The checks of a long wait slow down to this interval. A rehearsal raises it, to make days cheap.
@@ -42,6 +43,7 @@ class Notices:
 
     def __init__(self, get_saga: Callable[[str], Awaitable[Saga]], target: str = "") -> None:
         self.warn: Callable[[str], None] = logging.getLogger("amends.client").warning
+        self.on_mistake: Callable[[str], None] | None = None
         self.on_outage: Callable[[CoordinatorUnavailableError | None], None] = self._warn_of_outage
         self.cli_address = target
         self.max_tick_s = FIRST_CHECK_S
@@ -58,6 +60,12 @@ class Notices:
         self._last_warning = ""
         self._timer: asyncio.TimerHandle | None = None
         self._check_task: asyncio.Task[None] | None = None
+
+    def warn_of_mistake(self, saga_id: str, text: str) -> None:
+        """Warn with a sentence whose subject is the saga."""
+        self.warn(f"saga {saga_id!r} {text}")
+        if self.on_mistake is not None:
+            self.on_mistake(f"a saga {text}")
 
     def available(self) -> None:
         """Record that the coordinator responded."""

@@ -16,7 +16,7 @@ from amends._definition.options import Retry
 from amends._definition.parameters import NO_INPUT
 from amends._definition.payloads import message_class
 from amends._definition.templates import Template, make_template, template_of
-from amends._definition.unused_calls import DropWarning, note_used, unused_in_run
+from amends._definition.unused_calls import DropWarning, drop_warning, note_used, unused_in_run
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -59,7 +59,7 @@ class Call(Generic[Req, Res]):
     saga_input: object = field(default=NO_INPUT, repr=False, compare=False)  # set if a client can start this call
 
     def __bool__(self) -> bool:
-        if self.drop_warning:  # `if reserve(sku):` would take the call for a result.
+        if self.drop_warning and self.drop_warning.is_plain:  # `if reserve(sku):` would take the call for a result.
             note_used(self)
             raise TypeError(self.drop_warning.text)
         return True
@@ -127,14 +127,16 @@ class Method(Generic[P, Req, Res]):
         Raises:
             DefinitionError: A field is unknown, or its value has the wrong type.
         """
-        return Call(self.method, make_template(self.request, self.full_name, args, kwargs))
+        return Call(
+            self.method, make_template(self.request, self.full_name, args, kwargs), drop_warning(self.full_name)
+        )
 
     def with_request(self, request: Req, /) -> Call[Req, Res]:
         """Use a whole message or a reference to one as the request: `Charge.with_request(order.input.payment)`.
 
         This is for a gRPC method. For a step written in Python, write `charge(order.input.payment)`.
         """
-        return Call(self.method, template_of(self.request, self.full_name, request))
+        return Call(self.method, template_of(self.request, self.full_name, request), drop_warning(self.full_name))
 
     def __repr__(self) -> str:
         return f"<method {self.full_name}>"

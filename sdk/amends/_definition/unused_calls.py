@@ -13,9 +13,11 @@ from functools import wraps
 from typing import Any, NoReturn, TypeAlias
 from weakref import ref
 
+from amends._shared.step_warnings import current_warn
+
 WeakCalls: TypeAlias = list[tuple[ref[object], str]]
 
-_unused: ContextVar[list[tuple[object, str]] | None] = ContextVar("amends_unused_calls", default=None)
+_unused: ContextVar[WeakCalls | None] = ContextVar("amends_unused_calls", default=None)
 
 unused_in_run: ContextVar[WeakCalls | None] = ContextVar("amends_unused_in_run", default=None)
 """The calls that the current saga function has passed to no step yet, each with its method's name."""
@@ -29,8 +31,8 @@ class UnusedCalls:
 
     __slots__ = ("_token",)
 
-    def __enter__(self) -> list[tuple[object, str]]:
-        unused: list[tuple[object, str]] = []
+    def __enter__(self) -> WeakCalls:
+        unused: WeakCalls = []
         self._token = _unused.set(unused)
         return unused
 
@@ -41,34 +43,46 @@ class UnusedCalls:
 class DropWarning:
     """Warns if its call is dropped unused, as Python does for a coroutine.
 
-    A function with an ordinary signature may have had other callers before it became a step, and they now run nothing.
+    Attributes:
+        is_plain: The function has an ordinary signature. It may have had other callers before it became a step, and
+            they now run nothing.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, warn: Callable[[str], None] | None, *, is_plain: bool) -> None:
         self.text = (
             f"{name}(...) only describes a call, and runs nothing: pass it to a saga or a client. To run a step's code,"
             " call its `function`"
         )
-        # A handler and a saga function report their unused calls themselves.
-        self.is_armed = _unused.get() is None and unused_in_run.get() is None
+        self.is_plain = is_plain
+        self._warn = warn
+        self.is_armed = unused_in_run.get() is None  # A saga function reports its unused calls itself.
 
     def __del__(self) -> None:
-        if self.is_armed:
+        if not self.is_armed:
+            return
+        if self._warn:
+            self._warn(self.text)
+        else:
             warnings.warn(self.text, RuntimeWarning, stacklevel=2)
+
+
+def drop_warning(name: str, *, is_plain: bool = False) -> DropWarning | None:
+    """In a step, every call needs a warning: the step may raise, or drop the call in a task that outlives it."""
+    warn = current_warn()
+    return DropWarning(name, warn, is_plain=is_plain) if warn or is_plain else None
 
 
 def note_described(call: object, step: str) -> None:
     if (unused := _unused.get()) is not None:
-        unused.append((call, step))
+        unused.append((ref(call), step))
 
 
 def note_used(call: Any) -> None:
     if call.drop_warning:
         call.drop_warning.is_armed = False
-    if unused := _unused.get():
-        unused[:] = [(described, step) for described, step in unused if described is not call]
-    if in_run := unused_in_run.get():
-        in_run[:] = [(reference, method) for reference, method in in_run if reference() is not call]
+    for unused in (_unused.get(), unused_in_run.get()):
+        if unused:
+            unused[:] = [(reference, name) for reference, name in unused if reference() is not call]
 
 
 def refused_in_run(compensation: Callable[..., Any]) -> Callable[..., Any]:

@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.any_pb2 import Any as AnyMessage
 
 from amends._connection.patched_runtimes import refuse_green_threads
+from amends._definition.services import Service
 from amends._operator.payloads import dump_json, payload_json
+from amends._shared.child_sagas import CHILD_PREFIX
 from amends.errors import AmendsError
 from amends.participant._arguments import check_name
 from amends.participant._dispatch.aio_server import ServedCalls
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
+from amends.participant._dispatch.functions import services_in
 from amends.participant._dispatch.services import descriptors_of, read_servicer, saga_functions_of
 from amends.participant._dispatch.step_calls import StepCalls
 from amends.participant._runs.worker import Worker
@@ -114,6 +117,16 @@ class Participant:
 
         text = dump_json(value, indent=None)
         return text if len(text) <= LONGEST_RESPONSE else f"{text[:LONGEST_RESPONSE]}…"
+
+    def result_types(self) -> Iterator[tuple[str, Any]]:
+        """Yield the method and the result's type of each Python step, saga function, and child that is a function."""
+        for servicer, _ in self._given:
+            for service in [servicer] if isinstance(servicer, Service) else services_in(type(servicer)):
+                for step in service.steps:
+                    saga = step.launched
+                    yield step.method.full_name, step.response if saga is None else saga.output_class
+                    if saga is not None:
+                        yield CHILD_PREFIX + saga.name, saga.output_class
 
     async def die(self) -> None:
         """Simulate a crash: cancel all calls and wait until their resources are released."""

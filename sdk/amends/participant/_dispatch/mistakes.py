@@ -1,0 +1,79 @@
+"""Finds the likely mistakes in and around Python steps. They only cause warnings, because each may be deliberate."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import NoneType
+from typing import Any, get_args
+
+from google.protobuf.message import Message
+
+from amends._definition.functions import FunctionStep
+from amends._definition.parameters import RESPONSE
+from amends._definition.payloads.derive import declares_removed_fields
+from amends._shared import headers
+from amends._shared.payloads.marks import has_undeclared_field, python_messages
+from amends._shared.step_warnings import warn_in_step
+from amends.participant.context import Direction, current_step_or_none
+
+
+def check_undone_result(step: FunctionStep[Any, Any], result: object) -> None:
+    """Warn if an action seems to have refused by its result, and its compensation cannot see that."""
+    seems_refused = result is False or (result is None and NoneType in get_args(step.response))
+    parameters = step.conventions["compensation_function"].by_name
+    if seems_refused and parameters is not None and all(parameter.name != RESPONSE for parameter in parameters):
+        warn_in_step(
+            f"step {step.name} returned {result}, which counts as a success, so its compensation runs. If the step did"
+            " nothing, raise Rejected, or pass rejected_if= in a declared saga. Or let the compensation take `response`"
+        )
+
+
+def check_false_result(function: Callable[..., object]) -> None:
+    """Warn if a function has returned False as a compensation. Any step can serve as the compensation of another."""
+    step = current_step_or_none()
+    if step is not None and step.direction is Direction.COMPENSATION:
+        warn_in_step(
+            f"the compensation {function.__name__} returned False, but its step counts as undone. Raise an exception if"
+            " the work is not undone, and otherwise return None"
+        )
+
+
+def check_flask_context(warn: Callable[[str], None]) -> None:
+    """Warn if a server starts in a Flask application context, because every handler inherits that context."""
+    flask = sys.modules.get("flask")
+    if flask is not None and flask.has_app_context():
+        warn(
+            "the steps are served inside a Flask application context, so they all share one `g` and one `db.session`,"
+            " and writes can be lost. Serve them outside it, as in contextvars.Context().run(asyncio.run,"
+            " server.serve()), and enter `with app.app_context():` in each step that needs it"
+        )
+
+
+def checked_field_numbers() -> tuple[int, ...]:
+    """Return the fields of the current request that the coordinator allows this code to drop."""
+    step = current_step_or_none()
+    header = None if step is None else step.header(headers.CHECKED_FIELDS)
+    return tuple(map(int, header.split(","))) if header else ()
+
+
+class DroppedFields:
+    """Warns once if a function gets a value that it does not declare. Only a hash of that value's name arrives."""
+
+    def __init__(self, function_name: str) -> None:
+        self._function_name = function_name
+        self._has_warned = False
+
+    def check(self, request: Message) -> None:
+        allowed = checked_field_numbers()
+        for _, message in python_messages(request):
+            if self._has_warned:
+                return
+            if has_undeclared_field(message, None, allowed) and not declares_removed_fields(message):
+                self._has_warned = True
+                declared = f"{message.DESCRIPTOR.name}({', '.join(message.DESCRIPTOR.fields_by_name)})"
+                warn_in_step(
+                    f"{self._function_name} ignores an argument or a field that its caller has sent, because this"
+                    f" process knows only {declared}. Deploy a new parameter or field here before any caller passes it."
+                    " This is logged once"
+                )
