@@ -20,7 +20,7 @@ from amends._shared import headers
 from amends._shared.batching import StreamEndedError
 from amends.v1.payload_marks_pb2 import RecoveredResponse
 from amends_coordinator.calls.channels import FRAMING_BYTES
-from amends_coordinator.core.model.answer import WIRING_CODES, AttemptResult, classify
+from amends_coordinator.core.model.answer import CONFLICT, WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome, StepKind
 from amends_coordinator.core.text import clean_text
@@ -277,6 +277,7 @@ def _ok_answer(
         outcome=SUCCEEDED,
         status_code="OK",
         response=response,
+        reason=CONFLICT if headers.CONFLICT in by_key else "",
         abort_reason=abort_reason,
         unguarded=unguarded,
         instances=instances,
@@ -348,6 +349,8 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
     raw_details = trailers.get(headers.STATUS_DETAILS)
     details = raw_details if isinstance(raw_details, bytes) else b""
     reason, metadata = error_info(details, lambda text: redact(text, secret))
+    if headers.CONFLICT in trailers:
+        reason = reason or CONFLICT
     outcome = classify(code, trailers, parses=False)
     full_limit = ""
     if outcome is Outcome.NOT_SENT:

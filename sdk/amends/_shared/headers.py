@@ -93,6 +93,9 @@ RETRY = "amends-retry"
 """With an action's `UNKNOWN`. `no`: the action was refused after part of its work, and that work has ended, so the
 coordinator compensates at once, with the reason from `ErrorInfo`. `never`: another attempt would repeat the work, so
 the coordinator settles the outcome as when the budget ends."""
+CONFLICT = "amends-conflict"
+"""`1`, with an action's `OK` or `UNKNOWN`: its resource may be someone else's, or a delayed request could create it
+again. If the step succeeds by this reply or by its lookup, compensating it makes the saga `unproven`."""
 FULL = "amends-full"
 """With `amends-executed: no`: the process has no room for the call. The value names the limit that it has reached, such
 as `threads`."""

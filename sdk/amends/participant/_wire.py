@@ -119,6 +119,8 @@ def masked(source: str, error: BaseException, *, participant: str = "") -> Refus
         if error.forbids_retry:
             text = _cut_message(text, TEXT_LIMIT_BYTES - len(headers.NEVER_RETRY_SUFFIX)) + headers.NEVER_RETRY_SUFFIX
             trailers = ((headers.RETRY, "never"),)
+        if error.has_conflict:
+            trailers = (*trailers, (headers.CONFLICT, "1"))
         return status(grpc.StatusCode.UNKNOWN, text, trailers, _retry_info(error.retry_after))
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 

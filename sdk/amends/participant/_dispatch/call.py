@@ -153,6 +153,8 @@ class Call:
                 trailers = (*trailers, (headers.ABORT, verdict.abort_reason))
             if verdict.is_of_action:
                 trailers = (*trailers, (headers.ACTION_RESPONSE, "1"))
+            if verdict.has_conflict:
+                trailers = (*trailers, (headers.CONFLICT, "1"))
             if verdict.unguarded:
                 # The handler skipped its barrier, so the coordinator must not assume that other attempts are covered.
                 trailers = (*trailers, (headers.SEALED, "0"))

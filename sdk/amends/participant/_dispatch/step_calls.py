@@ -528,7 +528,9 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
         )
         text = f"the response of {method.name} cannot be serialized ({type(error).__name__}); see the participant's log"
         return wire.status(grpc.StatusCode.INTERNAL, text)
-    return Answer(response, None if step is None else step.state.abort_reason)
+    if step is None:
+        return Answer(response)
+    return Answer(response, step.state.abort_reason, has_conflict=bool(step.state.conflicts))
 
 
 def doubt_of_status(
