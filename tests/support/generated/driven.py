@@ -156,7 +156,7 @@ class Program:
         if step.form == "read_only":
             chosen |= {"compensation": False} if step.waives_compensation else {"read_only": True}
         else:
-            chosen |= options.compensation_options(step)
+            chosen |= options.compensation_options(step) | options.undo_codes(step)
             chosen["compensation"] = {
                 "declared": None,
                 "filled": methods_of(step).refund,
@@ -175,7 +175,7 @@ class Program:
         script, release = options.script_of(self._saga, step), methods_of(step).release
         undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
         chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
-        chosen |= given(ignore_database_writes=self._host.declares)
+        chosen |= given(ignore_database_writes=self._host.declares) | options.undo_codes(step)
         async with saga.effect(step.name, compensation=undo, **chosen, **options.compensation_options(step)) as effect:
             if effect.recorded is None:
                 ticket = await self._post(step, effect, script.behavior_at(self._number + 1))

@@ -105,6 +105,13 @@ def compensation_options(step):
     return given(by_key=step.undo == "by_key", compensation_timeout=timeout, compensation_retry=retry)
 
 
+def undo_codes(step):
+    """Return the option of a client's step. One with its own timeout also spells out the default code."""
+    if step.codes == "undo":
+        return {"nothing_to_undo_codes": [StatusCode.OUT_OF_RANGE]}
+    return {"nothing_to_undo_codes": [StatusCode.NOT_FOUND]} if step.undo_timeout_s else {}
+
+
 def undo_call(step, script, references, response, **fields):
     """Return an explicit compensation. `references` is the `Saga` or `OpenSaga`."""
     release = methods_of(step).release.bind(Undo)

@@ -44,6 +44,11 @@ class Script:
     polls: int = 1
     tenant: str = ""
 
+    @property
+    def is_resource(self):
+        """Whether the participant forgets the work that it undoes, as an API with create and delete does."""
+        return self.conflicts and self.codes == "already_done"
+
     def behavior_at(self, attempt, saga_id=""):
         is_first_child = not re.search(r"~[^~]*-\d+$", saga_id)
         applies = {
@@ -334,6 +339,8 @@ class Handlers:
         done = [] if self._guard in ("barrier", *UNGUARDED) else account.rows("do")
         if script.memory_s and self._guard == "key":
             done = [row for row in done if self._database.now() < row.time_s + script.memory_s]
+        if script.is_resource and not account.live():
+            done = []
         if done and script.conflicts:
             raise Rejected("this key was used", code=grpc.StatusCode.ALREADY_EXISTS)
         if done:
@@ -348,7 +355,7 @@ class Handlers:
     def _reverse(self, account, undo, *, trusted):
         """Return whether there was something to undo."""
         if self._guard not in ("barrier", *UNGUARDED) and account.rows("undo"):
-            return True
+            return not undo.script.is_resource
         if self._guard == "provider":
             account.add("void")
         live = account.live()

@@ -80,7 +80,8 @@ class Step:
             With "first_child" all do, except in a child that an operator's retry started. With "original" all do,
             except in a rerun.
         undo_behavior: Like `behavior`, for the compensation's attempts up to `undo_attempts`.
-        conflicts: A key-only participant answers a repeated key with ALREADY_EXISTS.
+        conflicts: A key-only participant answers a repeated key with ALREADY_EXISTS. If `codes` lists that code, it
+            also forgets the key when it undoes the work, and answers a repeated compensation with NOT_FOUND.
         wait_s: The timeout of a `wait_for` or `poll`, or the duration of a `sleep`. A time from data may be negative.
         until: A sleep reads its end instead of its length.
         answer: One of `ANSWERS`, which the client sends. It makes a `wait_for` a `wait_for_first`.
