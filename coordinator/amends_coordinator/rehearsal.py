@@ -261,6 +261,7 @@ class RehearsedCoordinator:
             catalog=catalog,
             clock=clock,
             telemetry=telemetry,
+            warn_of_step=warn,
         )
         self.handlers = all_handlers(dependencies)
         """The gRPC handlers of the public API."""

@@ -33,10 +33,11 @@ from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.builders import rename_sources
 from amends_coordinator.definitions.compiled import CompiledDefinition, calls_of, has_type
 from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, quote
+from amends_coordinator.definitions.step_warnings import step_warnings
 from amends_coordinator.definitions.validation.registration import resolve, version_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.descriptor import Descriptor
@@ -93,7 +94,9 @@ class RequestedSteps:
         """Return what determines the template, besides descriptors. Of the literals, that is which fields are set."""
         values = [literals.value for _, _, literals in self._literals]
         for _, direction, literals in self._literals:
-            literals.value = b"" if direction is ACTION else _field_numbers(literals.value)
+            # An action's fields matter only to the warnings about a compensation that has arguments.
+            is_ignored = direction is ACTION and len(values) == len(self._names)
+            literals.value = b"" if is_ignored else _field_numbers(literals.value)
         shape = self._definition.SerializeToString(deterministic=True)
         for (_, _, literals), value in zip(self._literals, values, strict=True):
             literals.value = value
@@ -116,6 +119,18 @@ class RequestedSteps:
             call.request.ClearField("literals")
             call.request.SetInParent()
         return _renamed(resolved, TEMPLATE_NAME)
+
+    def warnings(self, template: StoredDefinition, compiled: CompiledDefinition, timeout_us: int) -> Iterator[str]:
+        """Yield what `amends check` would say about these steps in a declared saga with this timeout."""
+        resolved = pb.SagaDefinition.FromString(template.content)
+        for step, written in zip((*resolved.steps, *resolved.on_compensated), self._steps, strict=True):
+            planned = compiled.plan.by_name[StepName(step.name)]
+            found = step_warnings(step, written, planned, compiled.schema, timeout_us=timeout_us, is_declared=False)
+            for field, text in found:
+                if self._role is not StepRole.EFFECT:
+                    yield f"{planned.action.method}: {text}"
+                elif field.startswith("compensation."):  # The action of an effect is only a placeholder.
+                    yield f"{step.compensation.method}: {text}"
 
     def instantiate(self, template: CompiledDefinition) -> tuple[AddedStep, ...]:
         """Return the steps with their literals, or raise `PayloadError`."""

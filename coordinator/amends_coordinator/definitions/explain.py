@@ -32,6 +32,7 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import field_shape, find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
+from amends_coordinator.definitions.step_warnings import method_name, step_warnings
 from amends_coordinator.definitions.validation.durations import DAY_US, readable
 from amends_coordinator.definitions.validation.registration import dead_letter_saga
 
@@ -45,13 +46,6 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
     from amends_coordinator.core.model.states import FailurePolicy, StepKind
     from amends_coordinator.definitions.errors import Violation
-
-_KEY_FIELDS = {
-    pb.SAGA_FIELD_KEY: "key",
-    pb.SAGA_FIELD_ACTION_KEY: "key",
-    pb.SAGA_FIELD_KEY_UUID: "key_uuid",
-    pb.SAGA_FIELD_ACTION_KEY_UUID: "key_uuid",
-}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,22 +100,27 @@ class Explanation:
     signals: tuple[str, ...] = ()
 
 
-def explain(resolved: pb.SagaDefinition, explained: set[str] | None = None) -> Explanation:
+def explain(
+    resolved: pb.SagaDefinition, explained: set[str] | None = None, *, written: pb.SagaDefinition | None = None
+) -> Explanation:
     """Explain a resolved definition, or raise `DescriptorError` if it is not resolved.
 
     Each descendant appears once, under its first caller. `explained` has the versions that have appeared.
+    `written` is the definition before it was resolved, which shows the fields that a compensation inherits.
     """
+    written = written or resolved
     explained = explained or set()
     explained.add(resolved.version)
     schema = Schema(resolved.descriptors)
     plan = plan_of(resolved, schema)
-    warnings = list(_warnings(resolved, plan, schema))
+    warnings = list(_warnings(resolved, written, plan, schema))
 
     children = list[Explanation]()
+    written_children = {path: call.saga for path, call in child_calls(written)}
     on_dead_letter = None
     for path, call in child_calls(resolved):
         if call.saga.version not in explained:
-            child = explain(call.saga, explained)
+            child = explain(call.saga, explained, written=written_children.get(path))
             children.append(child)
             warnings += (replace(warning, path=f"{path}.saga.{warning.path}") for warning in child.warnings)
     if resolved.HasField("on_dead_letter"):
@@ -384,13 +383,6 @@ def _decided(step: StepPlan) -> str:
     return f"else undone as if it had happened, and the saga rolls back: {method_name(undo)} {how}"
 
 
-def method_name(call: CallPlan | pb.Call) -> str:
-    """Return a call's method name without its service, or "saga:" and the name of its child."""
-    if isinstance(call, pb.Call) and call.HasField("saga"):
-        return f"{CHILD_PREFIX}{call.saga.name}"
-    return call.method.rpartition("/")[2]
-
-
 QUOTED_IN_JSON = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64, FieldDescriptor.CPPTYPE_ENUM)
 
 
@@ -430,7 +422,9 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
             yield name, clip(text.strip('"') if is_bare else text)
 
 
-def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterator[Violation]:
+def _warnings(
+    resolved: pb.SagaDefinition, written: pb.SagaDefinition, plan: Plan, schema: Schema
+) -> Iterator[Violation]:
     places = {step.name: f"steps[{index}].signal" for index, step in enumerate(resolved.steps)}
     for name, checks in entry_checks(resolved, schema).items():
         # The `built_by` service runs the validators of a payload that is sent as JSON.
@@ -453,10 +447,12 @@ def _warnings(resolved: pb.SagaDefinition, plan: Plan, schema: Schema) -> Iterat
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
     polled = {binding.step_response.step for step in polls for binding in step.action.request.bindings}
     polled |= {name for step in polls for name in (step.name, step.for_each.step_response.step)}
+    written_steps = {step.name: step for step in written.steps}
     for path, steps in (("steps", resolved.steps), ("on_compensated", resolved.on_compensated)):
         for index, step in enumerate(steps):
             planned = plan.by_name[StepName(step.name)].declared
-            for field, text in (*_step_warnings(step, planned, schema), *_short_windows(step, planned, plan)):
+            as_written = written_steps.get(step.name, step)
+            for field, text in step_warnings(step, as_written, planned, schema, timeout_us=plan.timeout_us):
                 if not (field == "action.method" and step.name in polled):
                     yield Violation(f"{path}[{index}].{field}", text)
 
@@ -471,106 +467,3 @@ def _long_sleeps(resolved: pb.SagaDefinition) -> Iterator[str]:
             yield step.name
         elif child := awaited_child(step):
             yield from (f"{step.name}/{name}" for name in _long_sleeps(child))
-
-
-def _step_warnings(step: pb.Step, planned: StepPlan, schema: Schema) -> Iterator[tuple[str, str]]:
-    action = method_name(step.action)
-    calls = {"action": step.action, "compensation": step.compensation, "lookup": step.lookup}
-    if planned.guarantee is Guarantee.NONE and planned.kind is not StepKind.READ_ONLY:
-        unguarded = (call for call in calls.values() if call.guarantee == annotations_pb2.GUARANTEE_NONE)
-        weak = next(unguarded, step.compensation)
-        yield (
-            "guarantee",
-            (
-                f"{method_name(weak)} does not deduplicate calls, so a retry may apply its effect twice;"
-                " make it run once per idempotency-key (GUARANTEE_KEY)"
-            ),
-        )
-
-    is_pivot = planned.kind is StepKind.PIVOT and step.action.method
-    if is_pivot and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER and planned.lookup is None:
-        yield (
-            "guarantee",
-            (
-                f"{action} has neither a barrier nor a lookup, so an operator must resolve an unknown outcome; if it"
-                " calls an API, give it a lookup (in Python, @step.lookup); if it changes your database, serve it with"
-                " the barrier (@service.transaction, or GUARANTEE_BARRIER in a proto)"
-            ),
-        )
-
-    # The outcome of a child saga is never unknown.
-    if _parks_unknown(planned) and not step.action.HasField("saga"):
-        yield (
-            "compensation",
-            (
-                f"if {action} does not respond, an operator must resolve it: the compensation needs its response;"
-                " bind a request field or saga.action_key instead, set by_key, or use the barrier"
-            ),
-        )
-
-    unchecked_poll = form_of(step) is Form.POLL and not step.action.HasField("rejected_if")
-    if unchecked_poll and schema.method(step.action.method).output_type.full_name == "google.longrunning.Operation":
-        yield "action.rejected_if", "a failed operation counts as success; add rejected_if=lambda op: is_set(op.error)"
-
-    yield from (("compensation.request", text) for text in _copied_keys(step))
-
-    for field, call in calls.items():
-        if call.method and schema.method(call.method).output_type.full_name == "google.longrunning.Operation":
-            or_poll = ", or add a poll step" if field == "action" else ""
-            yield (
-                f"{field}.method",
-                (
-                    f"{method_name(call)} returns google.longrunning.Operation, which counts as success even if"
-                    f" unfinished or holds an error; call a method that waits for the result{or_poll}"
-                ),
-            )
-
-
-def _short_windows(step: pb.Step, planned: StepPlan, plan: Plan) -> Iterator[tuple[str, str]]:
-    """Find the calls whose participant may forget an idempotency key while the saga still needs it."""
-    keys = (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
-    undo = planned.compensation
-    binds_action_key = any(binding.saga in keys for binding in step.compensation.request.bindings)
-    by_key = undo is not None and (undo.by_key or binds_action_key)
-
-    for field, call in (("action", planned.action), ("compensation", undo)):
-        if call is None or not call.idempotency_window_us or planned.kind is StepKind.READ_ONLY:
-            continue
-        forgets = f"{method_name(call)} forgets a key after {readable(call.idempotency_window_us)}"
-        is_retried = not (step.at_most_once and field == "action")
-        if by_key and call is planned.action and call.idempotency_window_us < plan.timeout_us:
-            problem = f"its compensation may look for that key until the saga's timeout ({readable(plan.timeout_us)})"
-        elif is_retried and call.idempotency_window_us < call.retry.total_timeout_us:
-            problem = f"its retry budget is {readable(call.retry.total_timeout_us)}"
-        else:
-            continue
-        yield f"{field}.idempotency_window", f"{forgets}, but {problem}; keep keys for longer, or shorten that time"
-
-
-def _copied_keys(step: pb.Step) -> Iterator[str]:
-    """Find the action's idempotency key in the compensation: copied from the request, or echoed by the response."""
-    keys = {
-        binding.target: _KEY_FIELDS[binding.saga]
-        for binding in step.action.request.bindings
-        if binding.saga in _KEY_FIELDS
-    }
-
-    for binding in step.compensation.request.bindings:
-        _, source_step, path = source_of(binding) or ("", "", "")
-        for field, key in keys.items():
-            copies_key = f"{field}.".startswith(f"{path}.")  # the key's field, or a message around it
-            if source_step == step.name and path == binding.target and copies_key:
-                undo = method_name(step.compensation)
-                yield (
-                    f"{field} copies the action's idempotency key, so a service that deduplicates across methods will"
-                    f" skip {undo}; write {undo}({field}=saga.{key}) to give it its own key, or"
-                    f" {undo}({field}=saga.action_{key}) if it must identify the action"
-                )
-
-
-def _parks_unknown(step: StepPlan) -> bool:
-    """Return whether an unknown outcome parks the step although `on_unknown` does not ask for it."""
-    if step.kind is not StepKind.COMPENSATABLE or step.on_unknown is OnUnknown.PARK or step.compensation is None:
-        return False
-    trusts_lookup = step.lookup is not None and step.settle_delay_us is not None
-    return not step.compensation.finds_unanswered_work and not trusts_lookup

@@ -16,6 +16,8 @@ from amends_coordinator.grpc_api.trace_context import PROPAGATORS
 from amends_coordinator.grpc_api.validation import WAIT_DEFAULT_S
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import grpc
 
     from amends_coordinator.core.tracing import Sampling
@@ -66,6 +68,8 @@ class ApiDependencies:
     catalog: Catalog
     clock: Clock
     telemetry: Telemetry
+    warn_of_step: Callable[[str], None] | None = None
+    """Gets the warnings about steps that are added at run time, in place of the log."""
 
     @cached_property
     def definitions(self) -> KnownDefinitions:

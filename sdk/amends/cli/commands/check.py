@@ -343,7 +343,7 @@ def checked_definition(definition: SagaDefinition, source: str, registered: Regi
     except InvalidDefinitionError as error:
         return Checked(source=source, name=name, definition=definition, faults=error.faults)
 
-    explanation = explain(resolved)
+    explanation = explain(resolved, written=definition)
     explanation = replace(explanation, warnings=(*explanation.warnings, *refused))
     # These stay apart from the faults, because `check` fails on them and `definition apply` only warns.
     unbuilt = tuple(unbuilt_inputs(resolved))

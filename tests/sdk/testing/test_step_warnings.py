@@ -1,0 +1,126 @@
+"""A mistake in a step's declaration gets one warning, in a saga function as in a declared saga."""
+
+from datetime import timedelta
+
+import pytest
+from google.longrunning.operations_pb2 import Operation
+from google.protobuf.empty_pb2 import Empty
+
+from acme.v1.charges_pb2 import Charge, RefundChargeResponse
+from acme.v1.charges_pb2_grpc import ChargeServiceServicer
+from acme.v1.price_pb2 import Price
+from amends import Committed, Guarantee, RunningSaga, Saga, Service, embedded_sync
+from amends.cli.commands.check import checked_definition
+from amends.testing import Rehearsal, run
+from tests.support.scenarios.acme import CreateCharge, GetCharge, RefundCharge
+
+pytestmark = pytest.mark.virtual_time
+
+TIMEOUT = timedelta(days=2)
+PRICE = Price(amount=5)
+disks = Service("warned.Disks", barrier=False)
+
+
+class Charges(ChargeServiceServicer):
+    async def CreateCharge(self, request, context):
+        return Charge()
+
+    async def GetCharge(self, request, context):
+        return Charge()
+
+    async def RefundCharge(self, request, context):
+        return RefundChargeResponse()
+
+
+@disks.step
+async def start_operation(name: str) -> Operation:
+    return Operation(name=name)
+
+
+def function_of(body):
+    service = Service("warned.Sagas", barrier=False)
+
+    @service.saga(timeout=TIMEOUT)
+    async def function(saga: RunningSaga) -> None:
+        await body(saga)
+
+    return service, function
+
+
+def rehearsed_warnings(body):
+    service, function = function_of(body)
+
+    async def main():
+        async with Rehearsal({"app": [service, disks, Charges()]}) as rehearsal:
+            assert isinstance(await rehearsal.run(function()), Committed)
+        return rehearsal.warnings
+
+    return run(main)
+
+
+def charge(undo, **options):
+    return CreateCharge(request_id="r", account="a", price=PRICE), {"compensation": undo, **options}
+
+
+STEPS = {
+    # The response has a price too, so `by_key` keeps this step from needing the response.
+    "leaves out price": lambda: charge(CreateCharge(request_id="u", account="a"), by_key=True),
+    "leaves out request_id": lambda: charge(CreateCharge(account="b", price=PRICE)),
+    "does not deduplicate": lambda: charge(RefundCharge, guarantee=Guarantee.NONE),
+    "needs its response": lambda: charge(lambda response: RefundCharge(request_id=response.charge_id)),
+    "until the saga's timeout": lambda: charge(RefundCharge, by_key=True, idempotency_window=timedelta(days=1)),
+    "a saga that polls it": lambda: charge(start_operation("delete")),
+    "counts as success": lambda: (start_operation("create"), {"compensation": RefundCharge(request_id="r")}),
+}
+
+
+@pytest.mark.parametrize("expected", STEPS)
+def test_function_gets_the_warning_of_a_declared_saga(expected):
+    async def body(saga):
+        action, options = STEPS[expected]()
+        await saga.call(action, **options)
+
+    action, options = STEPS[expected]()
+    declared = Saga("declared", input=Empty, timeout=TIMEOUT)
+    declared.step("charge", action, **options)
+
+    (checked,) = checked_definition(declared.definition(), "test").warnings
+    (rehearsed,) = rehearsed_warnings(body)
+
+    assert expected in checked.description
+    assert expected in rehearsed
+
+
+def test_intended_inheritance_gets_no_warning():
+    async def body(saga):
+        action = CreateCharge(request_id="r", account="a")
+        await saga.call(action, compensation=RefundCharge)  # The request id identifies the work.
+        await saga.call(action, compensation=CreateCharge(request_id="u", price=PRICE))  # It repeats no field.
+        await saga.call(action, compensation=CreateCharge(request_id="", account="a", price=PRICE))
+        await saga.pivot(action, lookup=GetCharge)
+
+    assert rehearsed_warnings(body) == []
+
+
+def test_field_that_only_a_later_call_sets_is_found():
+    async def body(saga):
+        for request_id in ("", "r"):
+            undo = CreateCharge(account="a", price=PRICE)
+            await saga.call(CreateCharge(request_id=request_id, account="a"), compensation=undo)
+
+    (warning,) = rehearsed_warnings(body)
+    assert "leaves out request_id" in warning
+
+
+@pytest.mark.slow
+def test_coordinator_logs_a_warning_once(tmp_path, caplog):
+    timeouts_s = iter(range(10, 20))  # Each timeout makes the coordinator resolve the step again.
+    service, function = function_of(
+        lambda saga: saga.pivot(CreateCharge(), timeout=timedelta(seconds=next(timeouts_s)))
+    )
+
+    with embedded_sync(f"sqlite:///{tmp_path}/sagas.db", services=[service, Charges()], name="app") as client:
+        client.run(function())
+        client.run(function())
+
+    assert caplog.text.count("CreateCharge has neither a barrier nor a lookup") == 1
