@@ -38,14 +38,13 @@ def api_server(folder: Path) -> Iterator[ApiServer]:
     etcd_url = f"http://127.0.0.1:{free_port()}"
     port = free_port()
     url = f"https://127.0.0.1:{port}"
-    etcd_command = _etcd_command(folder, etcd_url)
     server_command = _server_command(folder, etcd_url, port)
     token = _write_credentials(folder)
     log_file = folder / "servers.log"
     with (
         log_file.open("w") as log,
         # The empty environment keeps out proxies and ETCD_* settings.
-        spawn(etcd_command, env={}, stdout=log, stderr=log) as etcd,
+        spawn(etcd_command(folder, etcd_url), env={}, stdout=log, stderr=log) as etcd,
         spawn(server_command, env={}, stdout=log, stderr=log) as server,
         httpx.Client(
             base_url=url,
@@ -68,13 +67,15 @@ def api_server(folder: Path) -> Iterator[ApiServer]:
 
 
 def _program(name: str) -> str:
-    program = shutil.which(name, path=f"{CHECKOUT / '.tools/kubernetes/bin'}{os.pathsep}{os.environ['PATH']}")
+    folders = [str(CHECKOUT / ".tools" / folder) for folder in ("kubernetes/bin", "etcd/bin", "bin")]
+    program = shutil.which(name, path=os.pathsep.join([*folders, os.environ["PATH"]]))
     if program is None:
         pytest.skip(f"{name} is not installed; `.ci/run exhaustive` gets it from conda-forge")
     return program
 
 
-def _etcd_command(folder: Path, url: str) -> list[str]:
+def etcd_command(folder: Path, url: str) -> list[str]:
+    """Return the command of a single etcd member, or skip the test if etcd is missing."""
     peer_url = f"http://127.0.0.1:{free_port()}"
     return [
         _program("etcd"),

@@ -1,0 +1,1 @@
+"""Sagas against a real etcd, an API that was not designed for amends."""
