@@ -84,6 +84,7 @@ nav:
       - guides/load.md
       - guides/participants.md
       - guides/remote-participants.md
+      - guides/existing-apis.md
       - guides/http.md
       - guides/vendor-libraries.md
       - guides/barrier.md

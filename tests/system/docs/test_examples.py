@@ -1,13 +1,9 @@
 """Runs the guides in real processes and compares the output with the pages."""
 
 import re
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from uuid import UUID
 
-import grpc
 import pytest
-from google.protobuf.wrappers_pb2 import StringValue
 
 from amends import SyncSagaClient, embedded_address
 from tests.support.docs.pages import DOCS, README, TUTORIAL, blocks
@@ -47,29 +43,6 @@ def test_examples_type_check(terminal):
     terminal.run("amends generate tickets.proto && amends generate --handlers plain seats.proto")
     terminal.copy(GUIDES / "embedded.md")
     terminal.run("mypy --strict trips.py seats.py seating.py remote.py theatre.py buy.py example.py")
-
-
-def test_static_participant_is_retried_and_looked_up_with_one_key(terminal):
-    numbers = []
-
-    def ship(request, context):
-        numbers.append(StringValue.FromString(request).value)  # Field 1 of ShipRequest.
-        code = grpc.StatusCode.UNAVAILABLE if len(numbers) == 1 else grpc.StatusCode.ALREADY_EXISTS
-        context.abort(code, "the parcel has been shipped")
-
-    def track(request, context):
-        numbers.append(StringValue.FromString(request).value)
-        return b""
-
-    handlers = {"Ship": grpc.unary_unary_rpc_method_handler(ship), "Track": grpc.unary_unary_rpc_method_handler(track)}
-    service = grpc.method_handlers_generic_handler("parcels.v1.Parcels", handlers)
-    server = grpc.server(terminal.enter_context(ThreadPoolExecutor(1)), handlers=[service])
-    server.add_insecure_port(terminal.address(7300))
-    server.start()
-    terminal.callback(lambda: server.stop(None).wait())
-    terminal.follow(GUIDES / "remote-participants.md")
-    assert numbers == [numbers[0]] * 3
-    assert UUID(numbers[0]).version == 5
 
 
 @pytest.mark.exhaustive

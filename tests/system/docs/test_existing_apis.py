@@ -1,0 +1,61 @@
+"""Runs the guide to APIs that a team cannot change. tests/system/sagas/etcd runs its etcd recipes."""
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from uuid import UUID
+
+import grpc
+import pytest
+from google.protobuf.wrappers_pb2 import StringValue
+
+from tests.support.docs.pages import DOCS
+
+pytestmark = pytest.mark.slow
+
+GUIDE = DOCS / "guides" / "existing-apis.md"
+
+
+def test_static_participant_is_retried_and_looked_up_with_one_name(terminal):
+    names = []
+
+    @grpc.unary_unary_rpc_method_handler
+    def create(request, context):
+        names.append(StringValue.FromString(request).value)  # Field 1 of Bucket.
+        code = grpc.StatusCode.UNAVAILABLE if len(names) == 1 else grpc.StatusCode.ALREADY_EXISTS
+        context.abort(code, "the bucket has been created")
+
+    @grpc.unary_unary_rpc_method_handler
+    def get(request, context):
+        names.append(StringValue.FromString(request).value)
+        return b""
+
+    service = grpc.method_handlers_generic_handler("cloud.v1.Cloud", {"CreateBucket": create, "GetBucket": get})
+    server = grpc.server(terminal.enter_context(ThreadPoolExecutor(1)), handlers=[service])
+    server.add_insecure_port(terminal.address(7300))
+    server.start()
+    terminal.callback(lambda: server.stop(None).wait())
+
+    jobs = terminal.follow(GUIDE)
+
+    assert names == [names[0]] * 3
+    assert UUID(names[0].removeprefix("acme-")).version == 5
+    assert "check the declaration" not in jobs["amends dev &"].output
+
+
+def test_recipes_delete_only_their_own_resources_and_get_no_warning(terminal):
+    """S4."""
+    terminal.copy(GUIDE)
+    terminal.write("cloud_mock.py", Path(__file__).with_name("cloud_mock.py").read_text("utf-8"))
+    terminal.run("amends generate cloud.proto")
+    expected = [
+        "read:free Compensated LATER absent",
+        "read:taken Compensated NAME_TAKEN exists",
+        "label:free Compensated LATER absent",
+        "label:taken Compensated NAME_TAKEN exists",
+        "disk:data Compensated LATER absent",
+        "disk:create-fails Compensated FAILED_PRECONDITION absent",
+        "disk:delete-fails CompensationFailed LATER exists",
+    ]
+
+    cases = " ".join(line.split()[0] for line in expected)
+    assert terminal.run(f"python cloud_mock.py {cases}").splitlines() == expected
