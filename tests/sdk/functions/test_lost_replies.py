@@ -17,7 +17,6 @@ import stripe
 import trustme
 
 from amends import Rejected, Retry, RunningSaga, Service
-from amends._definition.payloads.classes import warn_once
 from amends.participant._dispatch.user_functions import action_of
 from tests.sdk.functions.lossy_server import (
     HALF_A_BODY,
@@ -146,9 +145,16 @@ each_grpc_client = pytest.mark.parametrize("post", [with_grpc, with_async_grpc])
 
 
 @pytest.fixture(autouse=True)
-def _isolated(monkeypatch):
+def _without_proxy(monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    warn_once.cache_clear()
+
+
+@pytest.fixture
+def warned(monkeypatch):
+    """Collect the warnings of a step that runs outside a saga."""
+    texts = []
+    monkeypatch.setattr("amends.participant._dispatch.user_functions.warn_in_step", texts.append)
+    return texts
 
 
 @pytest.fixture(scope="module")
@@ -221,20 +227,20 @@ def test_html_in_place_of_json_is_no_rejection(post):
 
 
 @pytest.mark.parametrize("post", [with_httpx, with_urllib, with_aiohttp])
-def test_json_error_of_the_standard_library_gets_a_warning(post, caplog):
+def test_json_error_of_the_standard_library_gets_a_warning(post, warned):
     """A body without a length ends at any close. A step that parses its own argument raises the same exception."""
     assert is_rejection(error_after(post, OK + b'\r\n{"id'))
-    assert "after a JSONDecodeError" in caplog.text
+    assert "after a JSONDecodeError" in "".join(warned)
 
 
 @each_http_client
 @pytest.mark.parametrize("code", [400, 402, 500, 503])
-def test_other_status_is_a_rejection_with_a_warning_for_5xx(post, code, caplog):
+def test_other_status_is_a_rejection_with_a_warning_for_5xx(post, code, warned):
     error = error_after(post, status(code))
 
     assert is_rejection(error)
     assert is_rejection(error, BASE_ERRORS[post])
-    assert caplog.text.count(f"after HTTP status {code}") == (code >= 500)
+    assert (f"after HTTP status {code}" in "".join(warned)) == (code >= 500)
 
 
 @each_http_client
@@ -257,13 +263,13 @@ def test_lost_grpc_reply_is_no_rejection(post, loss):
 
 @each_grpc_client
 @pytest.mark.parametrize("code", [grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.RESOURCE_EXHAUSTED])
-def test_grpc_decline_is_a_rejection(post, code, caplog):
+def test_grpc_decline_is_a_rejection(post, code, warned):
     reply = headers_frame(GRPC_OK | {b"grpc-status": b"%d" % code.value[0]})
     with serving(reply, stall, read=read_grpc) as server:
         error = error_of(post, server.address)
 
     assert is_rejection(error)
-    assert ("after gRPC status" in caplog.text) == (code is grpc.StatusCode.RESOURCE_EXHAUSTED)
+    assert ("after gRPC status" in "".join(warned)) == (code is grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
 def test_status_is_read_from_the_class_that_rejects_names():
@@ -291,8 +297,11 @@ def test_cause_may_be_a_group_or_a_cycle():
     assert not is_rejection(ExceptionGroup("", [cyclic, BrokenPipeError()]))
 
 
+@pytest.mark.parametrize(
+    ("reply", "undone", "warns"), [(b"", ["refund"], False), (status(503), [], True)], ids=["closed", "503"]
+)
 @on_virtual_time
-async def test_saga_refunds_a_charge_whose_connection_was_closed():
+async def test_saga_refunds_a_lost_reply_and_warns_of_an_ambiguous_one(reply, undone, warns):
     shop = Shop()
 
     @shop.service.step(rejects=PaymentError, retry=Retry(maximum_attempts=1))
@@ -310,8 +319,9 @@ async def test_saga_refunds_a_charge_whose_connection_was_closed():
     async def flow(saga: RunningSaga, item: Item) -> None:
         await saga.call(charge_card(f"http://{server.address}"))
 
-    with serving(b"", close) as server:
+    with serving(reply, close) as server:
         await shop.run(flow)
 
     assert server.charges == 1
-    assert shop.log == ["refund"]
+    assert shop.log == undone
+    assert any("HTTP status 503" in text for text in shop.rehearsal.warnings) == warns

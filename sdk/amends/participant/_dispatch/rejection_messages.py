@@ -13,6 +13,7 @@ from urllib.parse import unquote, unquote_plus
 
 from google.protobuf.message import Message
 
+from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import message_class, to_message
 from amends._shared.optional_classes import is_any_of
 from amends._shared.payloads.rules import holds_marked
@@ -31,7 +32,7 @@ def rejection_message(error: BaseException, request_type: type, request: object)
         if quoted := exception_message(link):
             text = text.replace(quoted, _without_values(link, quoted))
 
-    if any(map(holds_marked, message_class(request_type).DESCRIPTOR.fields)):
+    if any(map(holds_marked, descriptor_of(message_class(request_type)).fields)):
         try:
             text = _masked(text, to_message(request_type, request))
         except WrongMessageError:  # The step has made its request invalid, so its secrets are unknown.

@@ -8,7 +8,7 @@ from functools import wraps
 from typing import Any
 
 from amends._definition.functions import FunctionStep
-from amends._definition.payloads.classes import warn_once
+from amends._shared.step_warnings import warn_in_step
 from amends.participant._dispatch.declared_barriers import is_async
 from amends.participant._dispatch.lost_replies import ambiguous_cause, follows_lost_reply
 from amends.participant._dispatch.rejection_messages import rejection_message
@@ -78,7 +78,7 @@ def _rejecting(step: FunctionStep[Any, Any], request: object) -> Generator[None]
                 error.add_note("rejects= does not apply after a lost reply: the work may be done")
                 raise
             if cause := ambiguous_cause(error):
-                warn_once(
+                warn_in_step(
                     f"step {step.name} was rejected through rejects= after {cause}, so it is not compensated. If the "
                     "work may be done, raise an exception that rejects= does not name. Otherwise raise Rejected"
                 )
