@@ -10,6 +10,7 @@ import base64
 import json
 import re
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any as Json
@@ -29,7 +30,7 @@ from amends._operator.json_input import fill_message, load_json, parse_json
 from amends._operator.labels import is_launch, is_reply
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
-from amends._shared.payloads.rules import BOX, BOX_KEY, payload_form
+from amends._shared.payloads.rules import BOX, BOX_KEY, is_repeated, payload_form
 from amends._shared.saga_functions import signal_of
 from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError
@@ -223,15 +224,18 @@ class SagaEncoder:
         # The payloads are converted apart from the saga, because each step may have its own descriptor pool.
         bare = Saga()
         bare.CopyFrom(saga)
-        saga_payloads = _pop_payloads(bare, ("input", "output"), pool)
         steps = step_definitions(saga) if saga.client_driven or saga.function else {}
-        template_pools = {key: await self._pool(*key) for key in set(steps.values())}
+        template_pools = {key: await self._pool(*key) for key in dict.fromkeys(steps.values())}
         step_pools = {step: template_pools[key] for step, key in steps.items()}
+        pools = [pool, *template_pools.values()]
+
+        saga_payloads = _pop_payloads(bare, ("input", "output"), pool, pools)
         row_payloads = [
-            _pop_payloads(intent, ("request", "response"), step_pools.get(intent.step, pool)) for intent in bare.intents
+            _pop_payloads(intent, ("request", "response"), step_pools.get(intent.step, pool), pools)
+            for intent in bare.intents
         ]
         row_payloads += (
-            _pop_payloads(letter, ("compensation_request",), step_pools.get(letter.step, pool))
+            _pop_payloads(letter, ("compensation_request",), step_pools.get(letter.step, pool), pools)
             for letter in bare.dead_letters
         )
 
@@ -253,9 +257,11 @@ class SagaEncoder:
         return self._pools.get((name, version)) or DescriptorPool()
 
 
-def _pop_payloads(message: Message, fields: tuple[str, ...], pool: DescriptorPool) -> dict[str, Json]:
+def _pop_payloads(
+    message: Message, fields: tuple[str, ...], pool: DescriptorPool, others: Sequence[DescriptorPool]
+) -> dict[str, Json]:
     payloads = {
-        message.DESCRIPTOR.fields_by_name[field].json_name: payload_json(getattr(message, field), pool)
+        message.DESCRIPTOR.fields_by_name[field].json_name: payload_json(getattr(message, field), pool, others)
         for field in fields
         if message.HasField(field)
     }
@@ -264,13 +270,21 @@ def _pop_payloads(message: Message, fields: tuple[str, ...], pool: DescriptorPoo
     return payloads
 
 
-def payload_json(payload: Any, pool: DescriptorPool) -> Json:
-    """Decode a payload with the types of this pool. An undecodable payload is shown as base64."""
+def payload_json(payload: Any, pool: DescriptorPool, others: Sequence[DescriptorPool] = ()) -> Json:
+    """Decode a payload with the types of this pool. An undecodable payload is shown as base64.
+
+    A nested `Any` may also have a type of `others`. For example, the step that polls an `Operation` lacks the type of
+    its result, which the step that started it has.
+    """
     # The coordinator wraps an unparsable payload in BytesValue, a type that the definition may not carry.
     types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
     with suppress(TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error):
-        shown = json_format.MessageToDict(payload, descriptor_pool=types)
         kind = types.FindMessageTypeByName(payload.TypeName())
+        try:
+            shown = json_format.MessageToDict(payload, descriptor_pool=types)
+        except TypeError:  # The pool lacks the type of a nested `Any`.
+            content = GetMessageClass(kind).FromString(payload.value)
+            shown = {"@type": payload.type_url} | _nested_json(content, [types, *others])
         if not payload_form(kind):
             return shown
         message = GetMessageClass(kind).FromString(payload.value)
@@ -279,3 +293,27 @@ def payload_json(payload: Any, pool: DescriptorPool) -> Json:
         # A plain result is an object with its type too, as every other payload is.
         return {"@type": payload.type_url, BOX_KEY: natural} if payload_form(kind) == BOX else natural
     return {"@type": payload.type_url, "base64": base64.b64encode(payload.value).decode("ascii")}
+
+
+def _nested_json(message: Json, pools: Sequence[DescriptorPool]) -> Json:
+    """Convert each `Any` in a message on its own, so that an unknown type hides nothing else. Changes the message."""
+    for pool in pools:
+        with suppress(TypeError):
+            return json_format.MessageToDict(message, descriptor_pool=pool)
+    if message.DESCRIPTOR.full_name == Any.DESCRIPTOR.full_name:
+        return payload_json(message, pools[0], pools[1:])
+
+    nested: dict[str, Json] = {}
+    for field, value in message.ListFields():
+        kind = field.message_type
+        if kind is None:
+            continue
+        if not is_repeated(field):
+            nested[field.json_name] = _nested_json(value, pools)
+        elif not kind.GetOptions().map_entry:
+            nested[field.json_name] = [_nested_json(item, pools) for item in value]
+        elif kind.fields_by_name["value"].message_type is not None:
+            nested[field.json_name] = {key: _nested_json(item, pools) for key, item in value.items()}
+        if field.json_name in nested:
+            message.ClearField(field.name)
+    return json_format.MessageToDict(message) | nested
