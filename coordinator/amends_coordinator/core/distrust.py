@@ -13,8 +13,12 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent
 
 _EXPLANATION = "this rejection is not trusted, because an earlier attempt may have taken effect"
-_SEAL_IT = "if it proves that no attempt with this idempotency key has or ever will, mark it with sealed="
-_MOVE_IT = f"if the handler rejects before its barrier's block, move that check inside the block; otherwise, {_SEAL_IT}"
+_LOOK_IT_UP = (
+    "a lookup= on the step can find out, and codes=Codes(already_done=...) declares a code that means a duplicate. "
+    "A handler of your own may use sealed= only if its provider repeats the first answer for each idempotency key, "
+    "and never for an error about a reused key or an invalid request"
+)
+_MOVE_IT = "if the handler rejects before its barrier's block, move that check inside the block"
 
 
 def is_distrusted(plan: Plan, call: Intent) -> bool:
@@ -31,5 +35,7 @@ def explained_error(plan: Plan, call: Intent) -> str:
     """Return a call's last error, with an explanation if it is a distrusted rejection."""
     if not is_distrusted(plan, call):
         return call.last_error
-    advice = _MOVE_IT if plan.by_name[call.step].guarantee is Guarantee.BARRIER else _SEAL_IT
+    advice = _LOOK_IT_UP
+    if plan.by_name[call.step].guarantee is Guarantee.BARRIER:
+        advice = f"{_MOVE_IT}; otherwise, {advice}"
     return clean_text(f"{call.last_error} ({_EXPLANATION}; {advice})")

@@ -233,7 +233,9 @@ def _find(rpc: object) -> MethodDescriptor:
     if not name or not servicer.endswith("Servicer") or not module_name.endswith("_pb2_grpc"):
         raise DefinitionError(
             f"{qualified_name or rpc!r} of {module_name or 'an unknown module'} isn't a generated servicer's method:"
-            " use the class in the _pb2_grpc module, for example InventoryServiceServicer.Reserve"
+            " use the class in the _pb2_grpc module, for example InventoryServiceServicer.Reserve. If the package has"
+            " no such module, as with Google's proto-plus clients, run `amends generate --out gen --package` on the"
+            " API's .proto files and import those classes instead, or call the client in a step written in Python"
         )
 
     file: FileDescriptor = importlib.import_module(module_name.removesuffix("_grpc")).DESCRIPTOR

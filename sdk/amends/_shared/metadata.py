@@ -45,7 +45,10 @@ def metadata_problems(metadata: Mapping[str, str]) -> Iterator[str]:
         if not LABEL_KEY.fullmatch(key) or key.endswith("-bin"):
             yield f"key {key[:64]!r} must match {LABEL_KEY.pattern} and not end in -bin"
         elif _CREDENTIAL.search(name):
-            yield f"key {key!r} names a credential; configure credentials on the participant's connection"
+            yield (
+                f"key {key!r} names a credential; give a static participant its token with `amends participant add "
+                "--token-file`, or let one that registers itself check the coordinator's certificate with RequireCaller"
+            )
         elif name.startswith(RESERVED_PREFIXES) or name in RESERVED_HEADERS or _TRANSPORT.fullmatch(name):
             yield f"key {key!r} is reserved for gRPC, proxies or the coordinator"
         elif not value.isascii() or not value.isprintable() or value != value.strip():

@@ -60,7 +60,7 @@ def test_invalid_method_arguments_are_rejected() -> None:
             (len, BookRequest, BookResponse),
             r"'len' of builtins isn't .*: use the class",
         ),
-        ((None, BookRequest, BookResponse), r"isn't a generated servicer's method"),
+        ((None, BookRequest, BookResponse), r"isn't a generated servicer's method.*proto-plus.*amends generate"),
     ]
     for arguments, message in mistakes:
         with pytest.raises(DefinitionError, match=message):

@@ -43,7 +43,9 @@ async def test_only_a_distrusted_rejection_is_explained_and_it_is_logged_once(ca
     (line,) = [message for message in caplog.messages if "rejection not trusted" in message]
     for text in (line, distrusted.failure.message):
         assert "declined (this rejection is not trusted, because an earlier attempt" in text
+        assert "lookup=" in text
         assert "sealed=" in text
+        assert "never for an error about a reused key" in text
         assert "barrier" not in text
 
 
