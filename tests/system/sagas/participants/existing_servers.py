@@ -18,7 +18,7 @@ from timeline.v1.timeline_pb2_grpc import BarrierServiceServicer, add_BarrierSer
 DECLINED = grpc.StatusCode.FAILED_PRECONDITION
 _answered_keys = set()
 GUIDE = {}
-exec(named_files(DOCS / "guides" / "participants.md")["transactions.py"], GUIDE)
+exec(named_files(DOCS / "guides" / "participants.md")["transactions.py"], GUIDE)  # noqa: S102 - our own docs
 
 
 class SoldOutError(Exception):
