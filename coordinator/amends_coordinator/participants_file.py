@@ -231,7 +231,9 @@ class DeclaredParticipants:
             if request.descriptors is not None:
                 await self._add(request)
             elif known is not None:
-                known_request = replace(request, descriptors=known.descriptors)
+                # The descriptors also have the services of imported files, which reflection did not list.
+                services = request.services or known.services
+                known_request = replace(request, services=services, descriptors=known.descriptors)
                 await self._add(known_request, final=False)
 
     async def run(self) -> None:

@@ -205,9 +205,10 @@ class Waits:
         context = self._context
         service = service_of(name.method)
         serving = context.directory.serving(service)
-        if not serving:
+        is_live = context.directory.instances(service=service, participant=name.participant)
+        if not (serving or is_live):
             return f"; no running participant serves {service}"
-        if name.participant != service and name.participant not in serving:
+        if name.participant != service and not is_live:
             return f"; {name.participant} has no live instance"
         report = self._queues.get(name)
         if report is None or report.moved_time is None or not self._is_long_ago(report.moved_time):

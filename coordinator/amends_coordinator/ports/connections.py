@@ -41,6 +41,7 @@ class StaticConnection:
         headers: Metadata for every call, sorted by key.
         token_file: A file in the secrets directory whose token is sent with every call.
         capacity: The maximum number of concurrent calls. 0 means unlimited.
+        unclaimed_services: Those of its services that only a step which names the participant may call here.
     """
 
     target: str
@@ -48,6 +49,7 @@ class StaticConnection:
     headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     token_file: str = ""
     capacity: int = 0
+    unclaimed_services: tuple[str, ...] = ()
 
 
 class NotDescribedError(Exception):

@@ -106,6 +106,7 @@ class StaticConnection(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     TOKEN_FILE_FIELD_NUMBER: _builtins.int
     CAPACITY_FIELD_NUMBER: _builtins.int
+    UNCLAIMED_SERVICES_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """HOST:PORT, optionally prefixed with "dns:///": "10.0.0.9:7300", "dns:///bank.example:443". Required."""
     token_file: _builtins.str
@@ -125,6 +126,12 @@ class StaticConnection(_message.Message):
         most 1,024 characters. They are stored unencrypted in the ledger: use `token_file` for secrets.
         """
 
+    @_builtins.property
+    def unclaimed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Output only: the services of imported files that another participant already served. They are not among this
+        participant's `services`, and it gets their calls only from a step that names it.
+        """
+
     def __init__(
         self,
         *,
@@ -133,10 +140,11 @@ class StaticConnection(_message.Message):
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         token_file: _builtins.str = ...,
         capacity: _builtins.int = ...,
+        unclaimed_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "headers", b"headers", "target", b"target", "tls", b"tls", "token_file", b"token_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "headers", b"headers", "target", b"target", "tls", b"tls", "token_file", b"token_file", "unclaimed_services", b"unclaimed_services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -229,7 +237,7 @@ class RegisterParticipantRequest(_message.Message):
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Full names of the gRPC services it serves; each must be in `descriptors`. Required, except with `connection`, where
-        empty means all of the target's services except health and reflection.
+        empty means all of the target's services except health, reflection and `StaticConnection.unclaimed_services`.
         """
 
     @_builtins.property

@@ -125,3 +125,40 @@ async def test_undescribed_services_are_rejected(bench: Bench) -> None:
     with pytest.raises(UnclearServicesError, match="describe 65 services; name those"):
         await bench.registry.put_static(replace(static(), descriptors=crowded))
     assert bench.registry.participants() == []
+
+
+def importer(name, package="billing"):
+    """A static participant whose proto imports the file of the scenario's service."""
+    files = scenario_files()
+    imports = [file.name for file in files.file]
+    files.file.add(name=f"{package}.proto", package=package, dependency=imports, service=[{"name": "Api"}])
+    return replace(static(name), descriptors=files)
+
+
+async def test_imported_service_of_another_participant_is_reached_only_by_name(bench):
+    await bench.registry.announce(announcement("shop"))
+    for _ in range(2):
+        await bench.registry.put_static(importer("billing"))
+
+    for registry in (bench.registry, await bench.restarted()):
+        assert registry.serving(SERVICE) == ["shop"]
+        assert registry.serving("billing.Api") == ["billing"]
+        assert registry.instances(service=SERVICE, participant="billing")
+
+
+async def test_first_importer_keeps_its_claim_when_it_is_added_again(bench):
+    for name in ("redis", "memcache", "redis", "memcache"):
+        await bench.registry.put_static(importer(name, package=name))
+        assert bench.registry.serving(SERVICE) == ["redis"]
+
+
+async def test_two_servers_of_one_api_both_claim_its_imports(bench):
+    await bench.registry.put_static(importer("north"))
+    await bench.registry.put_static(importer("south"))
+    assert bench.registry.serving(SERVICE) == ["north", "south"]
+
+
+async def test_imported_service_is_claimed_if_it_is_named(bench):
+    await bench.registry.announce(announcement("shop"))
+    await bench.registry.put_static(replace(importer("billing"), services=(SERVICE,)))
+    assert bench.registry.serving(SERVICE) == ["billing", "shop"]

@@ -125,3 +125,14 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
     assert "static, over TLS" in (await run("list")).stdout
     by_proto = await run("add", "tills", "--target", "a:1", "--proto", str(proto), "-I", str(tmp_path))
     assert (by_proto.exit_code, by_proto.stdout) == (0, "participant tills at a:1 serves:\n  plain.Tills\n")
+
+
+async def test_add_reports_an_imported_service_that_it_does_not_claim(run, tmp_path):
+    for name in ("redis", "memcache"):
+        proto = tmp_path / f"{name}.proto"
+        imports = 'import "google/longrunning/operations.proto";'
+        proto.write_text(f'syntax = "proto3"; package {name}; {imports} service Api {{}}')
+        added = await run("add", name, "--target", CLOSED_ADDRESS, "--proto", str(proto), "-I", str(tmp_path))
+
+    assert added.stdout.splitlines()[1:] == ["  memcache.Api"]
+    assert "google.longrunning.Operations was not claimed" in added.stderr

@@ -74,6 +74,12 @@ def callable_services(files: FileDescriptorSet) -> tuple[str, ...]:
     return services
 
 
+def imported_services(files: FileDescriptorSet) -> frozenset[str]:
+    """Return the services of the files that another file imports."""
+    imports = {name for file in files.file for name in file.dependency}
+    return services_of(FileDescriptorSet(file=(file for file in files.file if file.name in imports)))
+
+
 def barrier_methods(files: FileDescriptorSet) -> frozenset[str]:
     """Return the methods whose annotation declares a barrier, as "package.Service/Method"."""
     return frozenset(

@@ -22,6 +22,7 @@ def connection_of(message: pb.StaticConnection) -> StaticConnection:
         headers=tuple(sorted(message.headers.items())),
         token_file=message.token_file,
         capacity=message.capacity,
+        unclaimed_services=tuple(message.unclaimed_services),
     )
 
 
@@ -32,6 +33,7 @@ def connection_message(connection: StaticConnection) -> pb.StaticConnection:
         headers=dict(connection.headers),
         token_file=connection.token_file,
         capacity=connection.capacity,
+        unclaimed_services=connection.unclaimed_services,
     )
     if connection.tls is not None:
         message.tls.CopyFrom(

@@ -167,7 +167,8 @@ class KnownParticipants:
                     row = replace(row, barrier_methods=methods)  # noqa: PLW2901 - only the completed row is used
                     self._instances[name][row.instance_id] = row  # kept for the next call
                 for service in row.services or latest_services:
-                    by_service.setdefault(service, []).append(row)
+                    if row.connection is None or service not in row.connection.unclaimed_services:
+                        by_service.setdefault(service, []).append(row)
                     by_participant.setdefault((name, service), []).append(row)
 
         self._services = {name: self._collect_services(name) for name in self._participants}

@@ -24,7 +24,12 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.participant_types import TypeSource
 from amends_coordinator.definitions.versions.code import code_digest, describe_code, has_python_payloads
-from amends_coordinator.engine.registry.announcements import barrier_methods, callable_services, load_services
+from amends_coordinator.engine.registry.announcements import (
+    barrier_methods,
+    callable_services,
+    imported_services,
+    load_services,
+)
 from amends_coordinator.engine.registry.code_history import CodeHistory
 from amends_coordinator.engine.registry.connections import connection_to_bytes
 from amends_coordinator.engine.registry.errors import (
@@ -388,6 +393,7 @@ class Registry:
         services = tuple(sorted(set(static.services))) or callable_services(static.descriptors)
         load_services(static.descriptors, services)
         self._refuse_conflicts(name, static.descriptors, services, None)
+        unclaimed = () if static.services else self._unclaimed_services(static, frozenset(services))
 
         known = self._known.get(name)
         return ParticipantRow(
@@ -396,8 +402,22 @@ class Registry:
             descriptors=static.descriptors.SerializeToString(deterministic=True),
             created_time=now if known is None else known.created_time,
             updated_time=now,
-            connection=connection_to_bytes(static.connection),
+            connection=connection_to_bytes(replace(static.connection, unclaimed_services=unclaimed)),
         )
+
+    def _unclaimed_services(self, static: StaticParticipant, services: frozenset[str]) -> tuple[str, ...]:
+        """Return the imported services that belong to another participant, whose sagas a second claim would stop.
+
+        A participant with the same API does not count: between two banks, each step must choose.
+        """
+        own = services - imported_services(static.descriptors) or services
+        taken = set[str]()
+        for served in self.stored_services().values():
+            if served.isdisjoint(own):
+                taken |= served & services
+
+        # A repeated registration keeps its claims, because steps without a participant's name rely on them.
+        return tuple(service for service in sorted(taken) if static.participant not in self.serving(service))
 
     def _refuse_conflicts(
         self, name: str, schema: FileDescriptorSet, services: Sequence[str], granted: Callable[[str], bool] | None

@@ -100,6 +100,12 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
     typer.echo(f"participant {cut(participant.name, LONGEST_NAME)} at {cut(participant.connection.target)} serves:")
     for service_name in participant.services:
         typer.echo(f"  {cut(service_name)}")
+    for service_name in participant.connection.unclaimed_services:
+        typer.echo(
+            f"The imported service {cut(service_name)} was not claimed, because another participant serves it. "
+            f'To call it here, give the step participant="{cut(participant.name, LONGEST_NAME)}".',
+            err=True,
+        )
 
 
 @participant_commands.command("list")

@@ -133,9 +133,12 @@ type StaticConnection struct {
 	// and reloaded when it changes. Requires `tls` and excludes an "authorization" header. Optional.
 	TokenFile string `protobuf:"bytes,4,opt,name=token_file,json=tokenFile,proto3" json:"token_file,omitempty"`
 	// Maximum number of concurrent calls. 0: unlimited.
-	Capacity      int32 `protobuf:"varint,5,opt,name=capacity,proto3" json:"capacity,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Capacity int32 `protobuf:"varint,5,opt,name=capacity,proto3" json:"capacity,omitempty"`
+	// Output only: the services of imported files that another participant already served. They are not among this
+	// participant's `services`, and it gets their calls only from a step that names it.
+	UnclaimedServices []string `protobuf:"bytes,6,rep,name=unclaimed_services,json=unclaimedServices,proto3" json:"unclaimed_services,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *StaticConnection) Reset() {
@@ -201,6 +204,13 @@ func (x *StaticConnection) GetCapacity() int32 {
 		return x.Capacity
 	}
 	return 0
+}
+
+func (x *StaticConnection) GetUnclaimedServices() []string {
+	if x != nil {
+		return x.UnclaimedServices
+	}
+	return nil
 }
 
 // TLS settings for a participant. File names are relative to the coordinator's `secrets_dir`.
@@ -355,7 +365,7 @@ type RegisterParticipantRequest struct {
 	// Name of the participant. Required.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Full names of the gRPC services it serves; each must be in `descriptors`. Required, except with `connection`, where
-	// empty means all of the target's services except health and reflection.
+	// empty means all of the target's services except health, reflection and `StaticConnection.unclaimed_services`.
 	Services []string `protobuf:"bytes,2,rep,name=services,proto3" json:"services,omitempty"`
 	// The instance to register. Required unless `connection` is set.
 	Instance *ParticipantInstance `protobuf:"bytes,3,opt,name=instance,proto3" json:"instance,omitempty"`
@@ -1010,6 +1020,7 @@ type Incompatibility struct {
 	// The name of the sagas' definition.
 	DefinitionName string `protobuf:"bytes,1,opt,name=definition_name,json=definitionName,proto3" json:"definition_name,omitempty"`
 	// The step's name. For client-driven sagas, the method that it calls. Empty: the finding is about the output.
+	// "ship/charge" is the step "charge" of the child saga that the step "ship" has not started yet.
 	Step string `protobuf:"bytes,2,opt,name=step,proto3" json:"step,omitempty"`
 	// "Class.field", or the class whose validators have changed. Empty: the code lacks a method or the signal of the
 	// step, or has another type for a whole message.
@@ -1102,14 +1113,15 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"updateTime\x12;\n" +
 	"\n" +
 	"connection\x18\x06 \x01(\v2\x1b.amends.v1.StaticConnectionR\n" +
-	"connection\"\x8e\x02\n" +
+	"connection\"\xbd\x02\n" +
 	"\x10StaticConnection\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12'\n" +
 	"\x03tls\x18\x02 \x01(\v2\x15.amends.v1.TlsOptionsR\x03tls\x12B\n" +
 	"\aheaders\x18\x03 \x03(\v2(.amends.v1.StaticConnection.HeadersEntryR\aheaders\x12\x1d\n" +
 	"\n" +
 	"token_file\x18\x04 \x01(\tR\ttokenFile\x12\x1a\n" +
-	"\bcapacity\x18\x05 \x01(\x05R\bcapacity\x1a:\n" +
+	"\bcapacity\x18\x05 \x01(\x05R\bcapacity\x12-\n" +
+	"\x12unclaimed_services\x18\x06 \x03(\tR\x11unclaimedServices\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa6\x01\n" +
