@@ -65,10 +65,11 @@ class DroppedFields:
         self._has_warned = False
 
     def check(self, request: Message) -> None:
+        if self._has_warned or not _has_unknown_bytes(request):
+            return
+
         allowed = checked_field_numbers()
         for _, message in python_messages(request):
-            if self._has_warned:
-                return
             if has_undeclared_field(message, None, allowed) and not declares_removed_fields(message):
                 self._has_warned = True
                 declared = f"{message.DESCRIPTOR.name}({', '.join(message.DESCRIPTOR.fields_by_name)})"
@@ -77,3 +78,15 @@ class DroppedFields:
                     f" process knows only {declared}. Deploy a new parameter or field here before any caller passes it."
                     " This is logged once"
                 )
+                return
+
+
+def _has_unknown_bytes(request: Message) -> bool:
+    """Test the request as it arrived, before the SDK attached its marks. This spares most calls a walk in Python."""
+    step = current_step_or_none()
+    if step is None or step.state.served is None:
+        return False
+    received = step.state.served.request
+    known = request.FromString(received)
+    known.DiscardUnknownFields()
+    return known.ByteSize() < len(received)
