@@ -33,7 +33,7 @@ async def test_each_span_is_exported_once(shop, exporter, is_blocking):
         runs.append(saga)
         for turn in range(3):
             with saga.span("turn", {"turn": turn}):
-                with saga.span("work") as span:
+                async with saga.span("work") as span:
                     span.set_attribute("item", (await saga.call(shop.do("a"))).name)
                 await saga.sleep("nap", MINUTE)
 

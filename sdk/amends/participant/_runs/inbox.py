@@ -17,7 +17,7 @@ from amends._client.handle import unpack
 from amends._definition.options import check_instant, check_type
 from amends._definition.payloads import to_message
 from amends._definition.saga_functions import SagaFunction
-from amends._definition.signals import Received, Signal
+from amends._definition.signals import EventUses, Received, Signal
 from amends._definition.steps import StepKind
 from amends._definition.unused_calls import note_used
 from amends._shared.saga_functions import REPLY_INFIX, signal_of, wait_step
@@ -69,7 +69,13 @@ class Inbox:
 
         signal = by_name[signal_of(outcome.name)]
         value: object = unpack(outcome.response, signal.value_type, f"signal {signal.name!r}")
-        event = Received(signal, self._run.taken_counts[signal.name], value)
+        uses = EventUses()
+        event = Received(signal, self._run.taken_counts[signal.name], value, uses)
+
+        # With a timeout or several signals, a test of the event has a purpose, and only a False is surely lost.
+        has_one_outcome = timeout is None and deadline is None and len(signals) == 1
+        if value is False or (value is not None and has_one_outcome):
+            self._run.mistakes.events.append((signal.name, weakref.ref(event), uses))
         if signal.name in self._function.replies:
             self._run.mistakes.unanswered[signal.name, event.number] = weakref.ref(event)
         return event

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable
 from enum import StrEnum
 
+from amends._definition.signals import EventUses
 from amends._shared.saga_functions import MAX_STEPS, STEP_CANCELLED
 from amends.participant._runs.branches import Branches
 from amends.participant._runs.endings import UNUSED_CALL
@@ -64,6 +65,14 @@ class Mistake(StrEnum):
         "received the question %r and never answered it, so its sender waits until the saga ends. Take it with"
         " saga.receive(), and call saga.reply() or saga.refuse() on every path"
     )
+    UNREAD_VALUE = (
+        "tested the event of signal %r and never read its value. An event is true even if its value is False, so test"
+        " `event.value`. To detect only a timeout, write `event is None`"
+    )
+    FALSE_RESULT = (
+        "rolled back after step %r returned False. That counts as a success, so its compensation runs. If the step did"
+        " nothing, raise Rejected in it"
+    )
     TIMER = (
         "ran an asyncio timer, such as asyncio.timeout(), while it awaited step %r. Such a timer starts again in each"
         " run, so it may never fire. Pass timeout= to the step, or race it with saga.sleep()"
@@ -73,6 +82,7 @@ class Mistake(StrEnum):
 AFFECT_MONEY = (
     Mistake.UNREAD_FAILURE,
     Mistake.UNREAD_EFFECT,
+    Mistake.UNREAD_VALUE,
     Mistake.CANCELLED_EFFECT,
     Mistake.MISSING_BLOCK,
     Mistake.IGNORED_REJECTION,
@@ -88,6 +98,8 @@ class Mistakes:
     Attributes:
         found: The first subject of each.
         unanswered: A weak reference to each question that has no answer yet, by its name and number.
+        events: The signal's name, a weak reference and the uses of each event whose truth could mislead.
+        false_step: A step that has returned False, and whose `compensation=` cannot see that.
         report_now: Warns of them without waiting for the end of the run. The worker sets it.
     """
 
@@ -95,6 +107,9 @@ class Mistakes:
         self.found: dict[Mistake, str] = {}
         self.report_now: Callable[[], None] | None = None
         self.unanswered: dict[tuple[str, int], Callable[[], object]] = {}
+        self.events: list[tuple[str, Callable[[], object], EventUses]] = []
+        self.false_step = ""
+        self._interrupted_calls: set[int] = set()  # the ids of their weak references
         self._branches = branches
         self._history = history
 
@@ -127,6 +142,11 @@ class Mistakes:
             if was_sent and (self._history.has_seen_point_of_no_return or step.stored_kind == STEP_KIND_RETRIABLE):
                 self.add(Mistake.INTERRUPTING_WAIT, f"{wait.name!r} ended during step {step.name!r}")
 
+    def note_step_failure(self) -> None:
+        """Remember the calls that the function holds. The step's exception may keep it from using them."""
+        unused = self._branches.unused_calls
+        self._interrupted_calls.update(id(reference) for reference, _ in unused if reference() is not None)
+
     def check_failures(self, ignored: Container[str] = ()) -> None:
         """Look for a failed step that should have stopped the saga."""
         for branch in self._branches.failed:
@@ -134,16 +154,27 @@ class Mistakes:
                 self.add(Mistake.UNREAD_FAILURE, branch.unread_failure)
 
     def check_ending(self, ending: EndRunRequest, steps: Iterable[AskedCall | AskedWait]) -> None:
-        if ending.rejection.step:  # The function was interrupted before it could use its other calls.
+        if ending.HasField("rejection"):
+            self.add(Mistake.FALSE_RESULT, self.false_step)
+
+        unused = self._branches.unused_calls
+        if ending.rejection.step:
+            # This finds `except StepRejected: refund(cents); raise`.
+            dropped = {method for reference, method in unused if id(reference) not in self._interrupted_calls}
+            self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
             return
 
         calls = [step for step in steps if isinstance(step, AskedCall)]
         has_returned = ending.HasField("output")
         # A call that is still referenced may be used after a wait, or by `compensation=lambda _: call`.
         may_keep_calls = not has_returned or any(callable(step.options.get("compensation")) for step in calls)
-        unused = self._branches.unused_calls
         dropped = {method for reference, method in unused if reference() is None or not may_keep_calls}
         self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
+
+        for signal, event, uses in self.events:
+            # A function that still has the event may read it after its wait.
+            if uses.is_tested and not uses.is_read and (has_returned or event() is None):
+                self.add(Mistake.UNREAD_VALUE, signal)
 
         for (question, _), reference in self.unanswered.items():
             # A function that still has the event may answer it after its wait.

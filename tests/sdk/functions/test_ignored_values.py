@@ -1,0 +1,89 @@
+"""A saga function that ignores a no, or drops a call as it fails, gets a warning and keeps its outcome."""
+
+import pytest
+
+from amends import Committed, Compensated, Rejected, RunningSaga, Signal, StepRejected, SyncRunningSaga
+from tests.sdk.functions.shop import MINUTE, Item, on_virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+approved = Signal("approved", bool)
+
+
+async def warnings_after(shop, function, answer):
+    async with shop.started(shop.saga(signals=[approved])(function)) as handle:
+        await handle.signal(approved, answer, event_id="answer")
+        assert isinstance(await shop.end(handle), Committed)
+    return shop.rehearsal.warnings
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize(("answer", "timeout"), [(False, None), (False, MINUTE), (True, None)])
+@on_virtual_time
+async def test_event_that_is_taken_for_its_value_warns(shop, is_blocking, answer, timeout):
+    async def in_task(saga: RunningSaga, item: Item) -> None:
+        if not await saga.receive(approved, timeout=timeout):
+            raise Rejected("the sale was declined")
+
+    def in_thread(saga: SyncRunningSaga, item: Item) -> None:
+        if not saga.receive(approved, timeout=timeout):
+            raise Rejected("the sale was declined")
+
+    (warning,) = await warnings_after(shop, in_thread if is_blocking else in_task, answer)
+
+    assert "tested the event of signal 'approved' and never read its value" in warning
+
+
+@on_virtual_time
+async def test_value_that_is_read_after_a_wait_is_silent(shop):
+    async def sale(saga: RunningSaga, item: Item) -> None:
+        if event := await saga.receive(approved, timeout=MINUTE):
+            await saga.sleep("cool_off", MINUTE)
+            shop.log.append(event.value)
+
+    assert await warnings_after(shop, sale, False) == []
+    assert shop.log == [False]
+
+
+@on_virtual_time
+async def test_comparison_with_none_is_silent(shop):
+    async def sale(saga: RunningSaga, item: Item) -> None:
+        if await saga.receive(approved, timeout=MINUTE) is None:
+            raise Rejected("nobody has answered")
+
+    assert await warnings_after(shop, sale, False) == []
+
+
+@pytest.mark.parametrize("drops_refund", [True, False])
+@on_virtual_time
+async def test_failed_step_excuses_only_the_calls_that_it_interrupts(shop, drops_refund):
+    @shop.saga()
+    async def book(saga: RunningSaga, item: Item) -> None:
+        try:
+            for call in [shop.do("seat", is_refused=True), shop.do("meal")]:
+                await saga.call(call)
+        except StepRejected:
+            if drops_refund:
+                shop.do("refund")
+            raise
+
+    assert isinstance(await shop.run(book), Compensated)
+    assert any("never ran a call" in text for text in shop.rehearsal.warnings) == drops_refund
+
+
+@on_virtual_time
+async def test_false_result_that_another_step_undoes_warns(shop):
+    @shop.service.step
+    def reserve() -> bool:
+        return False
+
+    @shop.saga()
+    async def buy(saga: RunningSaga, item: Item) -> None:
+        if not await saga.call(reserve(), compensation=shop.do("release")):
+            raise Rejected("the item is sold out")
+
+    assert isinstance(await shop.run(buy), Compensated)
+
+    (warning,) = shop.rehearsal.warnings
+    assert "rolled back after step 'reserve' returned False" in warning
+    assert shop.log == ["release"]
