@@ -342,9 +342,11 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         return _unknown("UNKNOWN", f"the reply has no gRPC status, so the call may have run: {message}")
 
     trailers = _by_key(error.trailing_metadata())
-    if message.endswith(headers.NEVER_RETRY_SUFFIX):
-        message = message.removesuffix(headers.NEVER_RETRY_SUFFIX)
-        trailers[headers.RETRY] = "never"
+    for key, value in ((headers.CONFLICT, "1"), (headers.RETRY, "never")):
+        suffix = headers.IN_MESSAGE.format(key, value)
+        if message.endswith(suffix):
+            message = message.removesuffix(suffix)
+            trailers[key] = value
 
     raw_details = trailers.get(headers.STATUS_DETAILS)
     details = raw_details if isinstance(raw_details, bytes) else b""

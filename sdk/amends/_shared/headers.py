@@ -72,8 +72,8 @@ CALL_STREAM = "amends-call-stream"
 CONDITIONAL = "conditional-compensation"
 """The `DIRECTION` of a compensation that must not run if the action's stored response matches `REJECTED_IF`. An older
 participant refuses it."""
-NEVER_RETRY_SUFFIX = " (amends-retry: never)"
-"""Repeats that trailer at the end of the status message, because the work would run twice if the trailer were lost."""
+IN_MESSAGE = " ({}: {})"
+"""The form in which the end of a status message repeats a trailer whose loss would change the outcome."""
 
 # Trailers. The coordinator's core imports nothing, so it repeats the first three.
 EXECUTED = "amends-executed"

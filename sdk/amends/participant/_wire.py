@@ -114,13 +114,13 @@ def masked(source: str, error: BaseException, *, participant: str = "") -> Refus
         if error.rejection is not None:
             no_retry = ((headers.RETRY, "no"),)
             return _with_reason(error.rejection, participant, grpc.StatusCode.UNKNOWN, str(error), no_retry)
-        text = str(error)
-        trailers: Trailers = ()
-        if error.forbids_retry:
-            text = _cut_message(text, TEXT_LIMIT_BYTES - len(headers.NEVER_RETRY_SUFFIX)) + headers.NEVER_RETRY_SUFFIX
-            trailers = ((headers.RETRY, "never"),)
+        trailers: Trailers = ((headers.RETRY, "never"),) if error.forbids_retry else ()
         if error.has_conflict:
             trailers = (*trailers, (headers.CONFLICT, "1"))
+
+        # An interceptor of a sync server can erase the trailers of an error.
+        repeated = "".join(headers.IN_MESSAGE.format(*pair) for pair in trailers)
+        text = _cut_message(str(error), TEXT_LIMIT_BYTES - len(repeated)) + repeated
         return status(grpc.StatusCode.UNKNOWN, text, trailers, _retry_info(error.retry_after))
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
 

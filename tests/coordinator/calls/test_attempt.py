@@ -9,8 +9,10 @@ import grpc.aio
 import pytest
 from msgspec.structs import replace
 
+from amends.participant._wire import masked
+from amends.participant.errors import OutcomeUnknownError
 from amends.v1.payload_marks_pb2 import RecoveredResponse
-from amends_coordinator.calls.attempt import send
+from amends_coordinator.calls.attempt import CONFLICT, send
 from amends_coordinator.calls.call_stream import unary_call
 from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.core.model.barrier import BarrierTerms
@@ -107,6 +109,19 @@ async def test_recovered_response_is_never_a_success(body, trailers, recovered):
 
     assert answer.action_response == recovered
     assert (answer.outcome is Outcome.SUCCEEDED) == (recovered is None)
+
+
+async def test_unknown_outcome_keeps_its_meaning_without_trailers():
+    error = OutcomeUnknownError("x" * 5_000)
+    error.forbids_retry = True
+    error.has_conflict = True
+    text = masked("the handler", error).text
+
+    answer = await answer_to(RawResponse(trailers=((b"grpc-status", b"2"), (b"grpc-message", text.encode()))))
+
+    assert answer.forbids_retry
+    assert answer.reason == CONFLICT
+    assert set(answer.message) == {"x"}
 
 
 async def test_rejection(channel):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from google.longrunning import operations_pb2
 
 from acme.v1 import charges_pb2
 from amends import Committed
@@ -54,6 +55,18 @@ async def test_descriptor_file_registers_participant_at_startup(tmp_path: Path) 
     file = declare(tmp_path, CLOSED_ADDRESS, 'descriptors = "acme.binpb"')
     async with in_process_coordinator(tmp_path, participants_file=file) as coordinator:
         assert await targets(coordinator) == {"acme": CLOSED_ADDRESS}
+
+
+async def test_restart_without_reflection_claims_no_further_service(tmp_path):
+    files = files_of(charges_pb2.DESCRIPTOR, operations_pb2.DESCRIPTOR)
+    (tmp_path / "acme.binpb").write_bytes(files.SerializeToString())
+
+    # The second start has only the stored descriptors, because the target is down.
+    for settings in (['descriptors = "acme.binpb"', 'services = ["acme.v1.ChargeService"]'], []):
+        file = declare(tmp_path, CLOSED_ADDRESS, *settings)
+        async with in_process_coordinator(tmp_path, participants_file=file) as coordinator:
+            listed = await coordinator.registry.ListParticipants(pb.ListParticipantsRequest())
+        assert listed.participants[0].services == ["acme.v1.ChargeService"]
 
 
 async def test_invalid_file_prevents_startup(tmp_path: Path) -> None:
