@@ -205,7 +205,9 @@ class Waits:
         context = self._context
         service = service_of(name.method)
         serving = context.directory.serving(service)
-        is_live = context.directory.instances(service=service, participant=name.participant)
+        # A static participant also gets the calls of a service that it has not claimed.
+        instances = context.directory.instances(service=service, participant=name.participant)
+        is_live = name.participant in serving or bool(instances)
         if not (serving or is_live):
             return f"; no running participant serves {service}"
         if name.participant != service and not is_live:

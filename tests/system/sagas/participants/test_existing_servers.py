@@ -2,7 +2,8 @@
 
 import grpc
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from amends import Committed, Compensated, Saga, barrier, method
@@ -10,12 +11,14 @@ from tests.support.participant.serving import as_step
 from tests.support.scenarios.shared import on_module_loop
 from tests.system.sagas.participants.existing_servers import (
     DECLINED,
+    GUIDE,
     Seats,
     aio_server,
     lose_first_reply,
     map_errors,
     participant_server,
     request_id,
+    rich_status,
     sync_server,
 )
 from timeline.v1 import timeline_pb2 as pb
@@ -137,3 +140,23 @@ async def test_error_mapping_after_the_step_interceptor_serves_both_callers(on_s
     assert isinstance(end, Compensated)
     assert end.failure.message == "sold out"
     assert ordinary_code is DECLINED
+
+
+class AsyncSeats(Seats):
+    async def Do(self, request, context):
+        async with GUIDE["transaction"](self.sessions, context):
+            await context.abort_with_status(rich_status())
+
+
+@pytest.mark.usefixtures("seats")
+@pytest.mark.parametrize("serve", [aio_server, participant_server])
+async def test_async_handler_keeps_its_rich_status_for_a_retry_and_for_other_callers(on_sqlite, serve, tmp_path):
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/seats.db", poolclass=NullPool)
+    async with (
+        on_sqlite() as operator,
+        serve(AsyncSeats(async_sessionmaker(engine)), operator.coordinator.address) as address,
+        grpc.aio.insecure_channel(address) as channel,
+    ):
+        for metadata in ((), as_step("hold"), as_step("hold")):
+            trailers = await BarrierServiceStub(channel).Do(pb.DoRequest(), metadata=metadata).trailing_metadata()
+            assert b"SEAT_TAKEN" in trailers["grpc-status-details-bin"]
