@@ -198,7 +198,7 @@ class Service(BaseService):
                 as a retriable step, a compensation or a lookup. A call may override it, and likewise
                 `timeout`, `read_only` and `compensation`. Of these four, a JSON definition inherits only `timeout`.
             read_only: The step has no effect, so it needs no compensation.
-            compensation: `False` declares an effect that may stay after a rollback, as in `Saga.step`.
+            compensation: `False` declares an effect that may outlast or even follow a rollback, as in `Saga.step`.
             concurrency: As for `Service`, whose own limit applies too. It also counts the compensation and the lookup.
             rate: The same, for the calls that start per second.
             aliases: Former names of the function, under which all three methods are served too.

@@ -9,6 +9,7 @@ import pytest
 from amends_coordinator.calls.shared_capacity import SharedCapacity, divide
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, SagaState
 from amends_coordinator.engine.cluster.clock import LedgerClock
+from amends_coordinator.engine.settings import ABORT_GRACE_S
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import InstanceRow, NodeFencedError
 from tests.coordinator.engine.cluster import ACTOR, LEASE_S, NetworkedLedger, clock, in_cluster, takes
@@ -141,7 +142,7 @@ async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
     owner.participants.answer = succeed
     await other.engine.commands.abort("s", ACTOR)
     assert (await owner.engine.wait("s", timeout_s=0)).saga.abort_requested
-    assert (await other.engine.wait("s", timeout_s=7)).saga.state is SagaState.COMPENSATED
+    assert (await other.engine.wait("s", timeout_s=ABORT_GRACE_S + 2)).saga.state is SagaState.COMPENSATED
     assert (owner.telemetry.moved, other.telemetry.moved) == ([SagaState.COMPENSATING, SagaState.COMPENSATED], [])
 
 
@@ -194,7 +195,7 @@ async def test_abort_reaches_a_call_at_a_draining_node(cluster):
     stopping = asyncio.create_task(leaving.engine.stop(70))
     await asyncio.sleep(2)
     await staying.engine.commands.abort("s", ACTOR)
-    await asyncio.wait_for(stopping, 7)
+    await asyncio.wait_for(stopping, ABORT_GRACE_S + 2)
     await leaving.ledger.close()
     assert (await staying.end("s")).saga.state is SagaState.COMPENSATED
 
