@@ -218,7 +218,7 @@ def _is_restated(field: str, written: pb.Step, step: pb.Step, schema: Schema) ->
     """
     action = schema.signature(step.action)
     if field not in action.input_type.fields_by_name:
-        return action.output_type is not None and field in action.output_type.fields_by_name
+        return field in action.output_type.fields_by_name
     value = _value_of(field, written.compensation.request, schema.signature(step.compensation).input_type)
     if isinstance(value, pb.Binding) and step.name in (value.step_request.step, value.step_response.step):
         return True

@@ -185,7 +185,7 @@ class StepOptions(_message.Message):
     @_builtins.property
     def nothing_to_undo_codes(self) -> Global___StatusCodes:
         """Codes with which a compensation reports that there was nothing to undo. Used only when the action's outcome is
-        unknown. Replaces the default, `STATUS_CODE_NOT_FOUND`.
+        unknown or, without a barrier, after an unknown attempt. Replaces the default, `STATUS_CODE_NOT_FOUND`.
         """
 
     @_builtins.property

@@ -837,6 +837,7 @@ class Call(_message.Message):
     @_builtins.property
     def nothing_to_undo_codes(self) -> _annotations_pb2.StatusCodes:
         """Compensations only: codes which mean that there was nothing to undo, used when the action's outcome is unknown.
+        Without a barrier, they also count after an unknown attempt of the compensation.
         Unset: taken from the annotation, or else `STATUS_CODE_NOT_FOUND`.
         """
 

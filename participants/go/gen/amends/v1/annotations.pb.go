@@ -434,7 +434,7 @@ type StepOptions struct {
 	// lookup, so the step must have one.
 	AlreadyDoneCodes []StatusCode `protobuf:"varint,7,rep,packed,name=already_done_codes,json=alreadyDoneCodes,proto3,enum=amends.v1.StatusCode" json:"already_done_codes,omitempty"`
 	// Codes with which a compensation reports that there was nothing to undo. Used only when the action's outcome is
-	// unknown. Replaces the default, `STATUS_CODE_NOT_FOUND`.
+	// unknown or, without a barrier, after an unknown attempt. Replaces the default, `STATUS_CODE_NOT_FOUND`.
 	NothingToUndoCodes *StatusCodes `protobuf:"bytes,8,opt,name=nothing_to_undo_codes,json=nothingToUndoCodes,proto3" json:"nothing_to_undo_codes,omitempty"`
 	// How long the method remembers an idempotency key after its first use. The coordinator does not retry after that.
 	// From 1 ms to 3,650 days. Unset: unlimited.
