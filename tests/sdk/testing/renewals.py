@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 
-from amends import Committed, Guarantee, Rejected, RunningSaga, Service, StepRejected, SyncRunningSaga, current_step
+from amends import Committed, Rejected, RunningSaga, Service, StepRejected, SyncRunningSaga, current_step
 from amends.testing import FaultMatrix
 
 DAY = timedelta(days=1)
@@ -20,7 +20,7 @@ class Card:
     number: int
 
 
-shop = Service("renewals.Shop", guarantee=Guarantee.KEY)
+shop = Service("renewals.Shop")
 seats, released, charges, mails = set(), set(), set(), set()
 
 

@@ -298,7 +298,8 @@ class Oracle:
         done, undone, live = self._of(name, "do"), self._of(name, "undo"), live_tickets(self._rows[name])
         state, counts = self._summary.state, f"step {name} was done {len(done)} and undone {len(undone)} times"
         outlives_key = (step.window_s and "force" in self._evidence.accepted) or self._causes.can_misjudge_window(step)
-        may_repeat = (step.guard in UNGUARDED and not step.child) or step.form == "effect" or outlives_key
+        is_deleted = step.conflicts and step.codes == "already_done" and undone  # which frees the resource's name
+        may_repeat = (step.guard in UNGUARDED and not step.child) or step.form == "effect" or outlives_key or is_deleted
         is_excused = self._is_excused(step)
         by_hand = sum(row.detail == BY_HAND for row in undone) if step.form == "effect" else 0
         if len(done) - by_hand > 1 and not (is_excused and may_repeat):

@@ -143,3 +143,21 @@ def test_compensation_gets_the_lost_response_from_a_declared_barrier(monkeypatch
     sagas = tuple(Saga(step.guard, (step,)) for step in steps)
     assert simulate(Scenario(0, sagas, declares=True)).violations == []
     assert len(found) == 2
+
+
+@pytest.mark.parametrize(
+    ("guard", "fault"),
+    [("may_be_created_again", CallFault("late")), ("may_have_undone_earlier", CallFault("reset", "compensation"))],
+)
+def test_rollback_of_a_named_resource_needs_its_rule(guard, fault, monkeypatch):
+    """S4, L1."""
+    create = Step("a", guard="key", lookup="declared", codes="already_done", conflicts=True, faults=(fault,))
+    scenario = Scenario(seed=0, sagas=(Saga("s", (create, Step("b", behavior="reject"))),))
+    report = simulate(scenario)
+    assert not report.violations
+    assert report.evidences[0].summary.unproven
+    assert not report.evidences[0].summary.letters
+
+    monkeypatch.setattr(guards, guard, lambda *_: False)
+    report = simulate(scenario)
+    assert report.violations or report.evidences[0].summary.letters
