@@ -124,11 +124,12 @@ class Interpreter:
 
         try:
             async with asyncio.TaskGroup() as group:
-                for step in node.children:
-                    group.create_task(require(step))
+                tasks = [group.create_task(require(step)) for step in node.children]
         except* BatchFailedError:
             if node.kind == "batch":
                 await self._compensate(node.children)
+            elif not tasks[0].cancelled():
+                tasks[0].result()  # The work has finished first, and an unread outcome gets a warning of its own.
 
     async def _first_to_finish(self, nodes, count):
         """Return the names of the first `count` nodes that finish, and cancel the others."""
