@@ -144,7 +144,7 @@ async def test_correct_function_gets_no_warning(shop, item):
         payment = shop.do("pay")
         await saga.on_compensated("sorry", shop.do(saga.failure.reason))
         for number, call in enumerate([shop.step(item), shop.do("cup")]):
-            await saga.call(f"item_{number}", call=call, compensation=lambda held: shop.do(held.name))
+            await saga.call(f"item_{number}", call=call, by_key=True, compensation=lambda held: shop.do(held.name))
         await saga.call("child", child(item), compensation=shop.do("free"))
         await saga.sleep("nap", MINUTE)
         if item.name == "fraud":
