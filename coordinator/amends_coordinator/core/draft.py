@@ -316,7 +316,7 @@ class Draft(SagaView):
         self.open_dead_letter(intent.step, intent.direction, reason, error, error_reason=error_reason)
 
     def _keeps_function_waiting(self, call: Intent) -> bool:
-        is_tried_call = self.plan.by_name[call.step].is_tried and call.direction is ACTION and not call.is_child
+        is_tried_call = self.plan.by_name[call.step].handles_failure and call.direction is ACTION and not call.is_child
         return is_tried_call and self.saga.failure is None
 
     def _hides_rejection_from_function(self, call: Intent) -> bool:

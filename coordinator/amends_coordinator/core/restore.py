@@ -86,7 +86,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
 
 def _mark_lost_outcome(draft: Draft, intent: Intent) -> Intent:
     is_unknown = intent.direction is ACTION and not intent.by_client and (intent.in_flight or intent.unsettled)
-    is_undoable = may_be_undone(draft.saga) or draft.plan.by_name[intent.step].is_tried
+    is_undoable = may_be_undone(draft.saga) or draft.plan.by_name[intent.step].handles_failure
     if intent.outcome_number or not (is_unknown and intent.attempts and is_undoable):
         return intent
     *earlier, last = intent.attempts

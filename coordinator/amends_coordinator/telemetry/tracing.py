@@ -31,7 +31,7 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 from amends._shared.tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
 from amends_coordinator.core.decide import ORPHANED_MESSAGE
 from amends_coordinator.core.functions.steps import point_of_no_return_step
-from amends_coordinator.core.guards import is_final, is_known_to_have_happened, is_suspended
+from amends_coordinator.core.guards import is_known_to_have_happened, is_past_point_of_no_return, is_suspended
 from amends_coordinator.core.model.client import LAUNCH, ClientPlan, FunctionPlan, StepRole
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.saga import FIRST_ATTEMPTS_KEPT
@@ -254,7 +254,7 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
     affected = {intent.key: intent for changed in records.intents for intent in _related(saga, changed)}
     if saga.plan.is_function and (launch := saga.intent(LAUNCH, Direction.ACTION)):
         affected[launch.key] = launch  # a suspension ends a run without changing this row
-        if is_final(saga) and not is_final(before):
+        if is_past_point_of_no_return(saga) and not is_past_point_of_no_return(before):
             yield from _point_of_no_return_spans(saga)
 
     for key, intent in affected.items():

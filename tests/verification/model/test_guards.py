@@ -530,7 +530,7 @@ FUNCTION_RULES = (
     (signals, "_has_missed", _never, LISTENER, "S3"),
     (signals, "_is_over", _never, LISTENER, "S3"),
     (steps, "add_call", _as_the_owner, FunctionScenario("call", 0, relays=True), "S12"),
-    (guards, "is_final", _never, CANCELLABLE, "S6"),
+    (guards, "is_past_point_of_no_return", _never, CANCELLABLE, "S6"),
     (guards, "may_withdraw", _never, FunctionScenario("call", 0, cancels=True), "S3"),
     (guards, "may_withdraw", _even_if_unknown, FunctionScenario("patient", 1, cancels=True, final=True), "S3"),
     (guards, "ends_in_outage", _never, FunctionScenario("try", 1), "L1"),

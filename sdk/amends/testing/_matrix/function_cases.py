@@ -67,8 +67,8 @@ class FunctionCases(Cases):
         if any(self._actions_by_step.get(rival) != "DROPPED" for rival in rivals if rival != step.name):
             return  # The cases of a `receive` belong to the wait that has ended it.
 
-        is_tried = step.name in self._tried
-        if is_tried and not self._can_roll_back(step):
+        handles_failure = step.name in self._tried
+        if handles_failure and not self._can_roll_back(step):
             yield from (replace(case, ends=FORWARD) for case in super()._of_step(step))
             return
 
@@ -86,7 +86,7 @@ class FunctionCases(Cases):
             return
         if step.kind is StepKind.PIVOT:
             yield self._case(step, ACTION, catalogue.ABORTED_THEN_REJECTED, BACK | ({self._end} - EITHER))
-        elif is_tried and step.kind is StepKind.COMPENSATABLE:
+        elif handles_failure and step.kind is StepKind.COMPENSATABLE:
             # Without a barrier, `late-arrival` parks a tried step, so its request would never follow its compensation.
             yield self._case(step, ACTION, catalogue.ABORTED_THEN_LATE, BACK | {self._end})
 

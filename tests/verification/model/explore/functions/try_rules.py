@@ -31,7 +31,7 @@ def _outcomes(before, event, after):
         yield f"L1: no operator can continue the function after {name}"
 
     # One attempt that is not sent outlasts the budget of these steps.
-    if isinstance(event, AttemptEnded) and event.answer is NOT_SENT and saga.plan.by_name[event.step].is_tried:
+    if isinstance(event, AttemptEnded) and event.answer is NOT_SENT and saga.plan.by_name[event.step].handles_failure:
         action = saga.intent(event.step, ACTION)
         if action.state == "PENDING" and not action.unsettled:
             yield f"L1: an outage keeps the function waiting for {event.step}"
@@ -43,7 +43,7 @@ def _compensations(before, event, after):
         return
 
     compensated = [row.step for row in saga.intents if row.direction is UNDO]
-    is_new_format = compensated or any(saga.plan.by_name[action.step].is_tried for action in history(saga))
+    is_new_format = compensated or any(saga.plan.by_name[action.step].handles_failure for action in history(saga))
     if (saga.format == TRY_FORMAT) != bool(is_new_format or saga.function.patches):
         yield f"S12: the saga has format {saga.format}"
 
@@ -57,7 +57,9 @@ def _compensations(before, event, after):
         if has_happened(action):
             if getattr(event, "request", None) != Compensate(before.live_run, name):
                 yield f"S6: {name} is compensated although the function has not asked for that"
-        elif saga.plan.added[name].role != "TRY_UNPROVEN" and not (step.is_tried and step.guarantee == "BARRIER"):
+        elif saga.plan.added[name].role != "TRY_UNPROVEN" and not (
+            step.handles_failure and step.guarantee == "BARRIER"
+        ):
             yield f"S3: a delayed attempt of {name} could follow its compensation and a fallback"
 
 

@@ -16,7 +16,7 @@ from tests.verification.model.explore.functions.state import (
     history,
     identity_of,
     is_delayed,
-    is_final,
+    is_past_point_of_no_return,
     label_of,
     list_in,
 )
@@ -50,7 +50,7 @@ def _racing(state):
 
 
 def _early(state):
-    return state.facts.early if state.facts.early and is_final(state.saga) else frozenset()
+    return state.facts.early if state.facts.early and is_past_point_of_no_return(state.saga) else frozenset()
 
 
 def _over_time(saga, name):
