@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.model.states import IntentState, Outcome
 from amends_coordinator.telemetry.logs import LogTelemetry
 from amends_coordinator.telemetry.runs import began_run, run_change
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.ids import Instant, StepName
     from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
-    from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+    from amends_coordinator.core.model.states import DeadLetterReason, Direction, SagaState
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import InstanceRow
     from amends_coordinator.ports.participants import CallRequest

@@ -106,6 +106,16 @@ async def test_unknown_outcome_is_emitted_immediately(saga: Saga) -> None:
     assert (ended.status_code, ended.error) == ("INTERNAL", "did it forget to return?")
 
 
+@pytest.mark.parametrize(("state", "in_doubt"), [(IntentState.PENDING, True), (IntentState.SUCCEEDED, False)])
+async def test_call_with_an_unknown_attempt_is_in_doubt_until_it_succeeds(saga, state, in_doubt):
+    observer = Observer()
+    retried = pending_intent(saga, attempt(1, Outcome.UNKNOWN), attempt(2, Outcome.REJECTED), again=NOW)
+
+    observer.telemetry.intent_moved(saga, replace(retried, state=state, unsettled=True))
+
+    assert observer.events[-1].in_doubt is in_doubt
+
+
 async def test_retry_by_another_incarnation_is_emitted(saga: Saga) -> None:
     observer = Observer()
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), attempt(2, None)))
