@@ -57,5 +57,8 @@ def test_recipes_delete_only_their_own_resources_and_get_no_warning(terminal):
         "disk:delete-fails CompensationFailed LATER exists",
     ]
 
+    # Only stdout is compared, because gRPC may log a GOAWAY to stderr when the mock stops.
     cases = " ".join(line.split()[0] for line in expected)
-    assert terminal.run(f"python cloud_mock.py {cases}").splitlines() == expected
+    terminal.run(f"python cloud_mock.py {cases} > outcomes.txt")
+
+    assert (terminal.folder / "outcomes.txt").read_text("utf-8").splitlines() == expected
