@@ -126,7 +126,7 @@ def buy_after_exit_checks(url):
 def replace_pool_child(url):
     with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
         pool.apply(os.getpid)
-        print(pool.apply(buy_after_exit_checks, [url]))
+        sys.stdout.write(pool.apply(buy_after_exit_checks, [url]) + "\n")
 
         # The child can exit only if its coordinator stops by itself.
         pool.close()

@@ -75,7 +75,7 @@ async def test_rejected_if_keeps_a_false_result_from_being_undone(shop):
         shop.log.append("release")
 
     buy = Saga("buy", input=Item)
-    buy.step("reserve", reserve(), rejected_if=lambda reserved: not_(reserved))
+    buy.step("reserve", reserve(), rejected_if=not_)
 
     assert isinstance(await shop.run(buy), Compensated)
     assert shop.log == []
