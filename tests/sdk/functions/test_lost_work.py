@@ -89,6 +89,26 @@ async def test_step_that_says_whether_it_must_run_gets_no_warning(shop, method, 
     assert shop.rehearsal.warnings == []
 
 
+@pytest.mark.parametrize("begin", ["call", "pivot"])
+@pytest.mark.parametrize("is_down", [True, False], ids=["down", "slow"])
+@on_virtual_time
+async def test_reminder_in_a_savepoint_can_be_cancelled_without_a_warning(shop, begin, is_down):
+    reminder = shop.down_until(600, "remind") if is_down else shop.do("remind", 25)
+
+    async def remind(saga):
+        async with saga.savepoint():
+            await saga.call(reminder, compensation=False)
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await getattr(saga, begin)("pay", shop.do("pay"))
+        await first_of(remind(saga), saga.sleep("answer", 10 * SECOND))
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert ("remind" in shop.log) is not is_down
+    assert shop.rehearsal.warnings == []
+
+
 @pytest.mark.parametrize(("method", "is_billed"), [("call", False), ("retriable", True)])
 @on_virtual_time
 async def test_item_whose_closing_signal_is_queued_is_billed_or_reported(shop, method, is_billed):

@@ -10,7 +10,7 @@ from amends._shared.saga_functions import MAX_STEPS, STEP_CANCELLED
 from amends.participant._runs.branches import Branches
 from amends.participant._runs.endings import UNUSED_CALL
 from amends.participant._runs.history import History
-from amends.participant._runs.steps import AskedCall, AskedWait
+from amends.participant._runs.steps import AskedCall, AskedWait, OnCancel
 from amends.v1.saga_definition_pb2 import STEP_KIND_RETRIABLE
 from amends.v1.saga_service_pb2 import EndRunRequest, HistoryStep
 
@@ -38,7 +38,8 @@ class Mistake(StrEnum):
     )
     WITHDRAWN_CALL = (
         "cancelled step %r, which was withdrawn and will never run. If it must run, await it or, after the pivot, use"
-        " retriable(). A TaskGroup cancels its other tasks when one fails. If the step is optional, use try_call()"
+        " retriable(). A TaskGroup cancels its other tasks when one fails. For a fallback, use try_call() with retry="
+        " instead of a race. For a reminder, use call(..., compensation=False) in a savepoint"
     )
     INTERRUPTING_WAIT = (
         "was past its point of no return when the earlier wait %s. If that wait cancels or expires an order, cancel it"
@@ -128,7 +129,7 @@ class Mistakes:
         if outcome.rejection.reason == STEP_CANCELLED and step.is_lost_if_withdrawn:
             self.add(Mistake.WITHDRAWN_CALL, step.name)
         # An effect that needs a cleanup gets no warning, because the run fails unless the function deals with it.
-        elif step.has_effect_to_read and not step.needs_cleanup:
+        elif step.has_effect_to_read and not step.needs_cleanup and step.cancellation is not OnCancel.ABANDON:
             self.add(Mistake.CANCELLED_EFFECT, step.name)
 
     def check_early_wait(self, wait: HistoryStep, unfinished: Iterable[AskedCall]) -> None:
