@@ -172,11 +172,7 @@ class Mistakes:
         dropped = {method for reference, method in unused if reference() is None or not may_keep_calls}
         self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
 
-        for signal, event, uses in self.events:
-            # A function that still has the event may read it after its wait.
-            if uses.is_tested and not uses.is_read and (has_returned or event() is None):
-                self.add(Mistake.UNREAD_VALUE, signal)
-
+        self._check_events(has_returned=has_returned)
         for (question, _), reference in self.unanswered.items():
             # A function that still has the event may answer it after its wait.
             if reference() is None or ending.WhichOneof("ending") in ("output", "rejection"):
@@ -190,3 +186,9 @@ class Mistakes:
             for step in calls:
                 if self._branches.is_left_behind(step.branch) and step.has_effect_to_read and not step.is_harmless:
                     self.add(Mistake.UNREAD_EFFECT, step.name)
+
+    def _check_events(self, *, has_returned: bool) -> None:
+        for signal, event, uses in self.events:
+            # A function that still has the event may read it after its wait.
+            if uses.is_tested and not uses.is_read and (has_returned or event() is None):
+                self.add(Mistake.UNREAD_VALUE, signal)
