@@ -178,6 +178,20 @@ def test_optional_step_gets_extra_attempts_only_if_its_saga_has_time(kind, timeo
     assert fault.count == count
 
 
+@pytest.mark.parametrize(("attempt_s", "count"), [(40, 3), (590, 1)])
+def test_optional_read_with_a_long_timeout_is_retried_unless_it_was_slow(attempt_s, count):
+    saga = Saga("order", input=Order)
+    saga.read_only("pack", pack(saga.input), timeout=10 * MINUTE, best_effort=True)
+    fault = Crashes(attempt_s)
+
+    async def main():
+        async with Rehearsal({"shop": [shop]}, fault=fault) as rehearsal:
+            return await rehearsal.run(saga, Order(), saga_id="s")
+
+    assert isinstance(run(main), Committed)
+    assert fault.count == count
+
+
 def test_best_effort_step_survives_the_restart_of_its_worker():
     class Restart(Crashes):
         async def call(self, site, send):

@@ -497,7 +497,7 @@ def minimum_attempts_are_made(move: Move) -> Iterator[str]:
     step = move.saga.plan.by_name[cause.step]
     retry = step.call(cause.direction).retry
 
-    is_long = step.action.timeout_us * 10 > move.before.deadline_time - cause.at.now
+    is_long = step.action.timeout_us * 2 > move.before.deadline_time - cause.at.now
     may_time_out = move.before.state is SagaState.RUNNING and not move.before.point_of_no_return_passed
     if step.best_effort and is_long and may_time_out:
         if after.spent_attempts > move.before.intent(*after.key).spent_attempts and not retry.maximum_attempts:

@@ -110,7 +110,7 @@ class Scenario:
         locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
             timeout, or "refuse" to wait.
         minimum_attempts: The attempts that every budget allows, as a default one does.
-        long_attempts: An action's timeout is a fifth of the saga's.
+        long_attempts: An action's timeout is three fifths of the saga's.
         attempts: The `maximum_attempts` of every call.
     """
 
@@ -282,7 +282,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         after=after,
         action=CallPlan(
             method="shop.Shop/Do",
-            timeout_us=FAR_US // 5 if scenario.long_attempts else TICK_US,
+            timeout_us=FAR_US * 3 // 5 if scenario.long_attempts else TICK_US,
             retry=retry,
             already_done_codes=already_done,
             may_ignore_key=bool(scenario.names) and not already_done,
