@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from types import SimpleNamespace
 
 import grpc
@@ -92,6 +92,14 @@ def map_errors(context):
         context.abort(DECLINED, "sold out")
 
 
+@asynccontextmanager
+async def map_errors_async(context):
+    try:
+        yield
+    except SoldOutError:
+        await context.abort(DECLINED, "sold out")
+
+
 def wrap_handler(handler, around):
     """Run a unary handler inside the context manager `around(context)`."""
     if handler is None or handler.unary_unary is None:
@@ -102,7 +110,11 @@ def wrap_handler(handler, around):
             return handler.unary_unary(request, context)
 
     async def asynchronous(request, context):
-        with around(context):
+        manager = around(context)
+        if isinstance(manager, AbstractAsyncContextManager):
+            async with manager:
+                return await handler.unary_unary(request, context)
+        with manager:
             return await handler.unary_unary(request, context)
 
     behaviour = asynchronous if inspect.iscoroutinefunction(handler.unary_unary) else blocking

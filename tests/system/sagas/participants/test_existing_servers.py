@@ -13,9 +13,11 @@ from tests.system.sagas.participants.existing_servers import (
     DECLINED,
     GUIDE,
     Seats,
+    SoldOutError,
     aio_server,
     lose_first_reply,
     map_errors,
+    map_errors_async,
     participant_server,
     request_id,
     rich_status,
@@ -123,15 +125,19 @@ async def test_one_handler_serves_sagas_and_ordinary_callers(on_sqlite, serve, s
         assert response.effect_id == "hold-1"
 
 
-@pytest.mark.parametrize("serve", [sync_server, aio_server])
-async def test_error_mapping_after_the_step_interceptor_serves_both_callers(on_sqlite, serve, seats):
+@pytest.mark.parametrize(("serve", "is_async"), [(sync_server, False), (aio_server, False), (aio_server, True)])
+async def test_error_mapping_after_the_step_interceptor_serves_both_callers(
+    on_sqlite, serve, is_async, seats, async_seats
+):
+    servicer = async_seats if is_async else seats
+    mapper = map_errors_async if is_async else map_errors
     saga = Saga("buying", input=pb.DoRequest)
     saga.pivot("buy", Do(name=saga.input.name))
     request = pb.DoRequest(name="sold out")
 
     async with (
         on_sqlite() as operator,
-        serve(seats, operator.coordinator.address, after=[map_errors]) as address,
+        serve(servicer, operator.coordinator.address, after=[mapper]) as address,
         grpc.aio.insecure_channel(address) as channel,
     ):
         end = await operator.coordinator.client.run(saga, request)
@@ -145,16 +151,22 @@ async def test_error_mapping_after_the_step_interceptor_serves_both_callers(on_s
 class AsyncSeats(Seats):
     async def Do(self, request, context):
         async with GUIDE["transaction"](self.sessions, context):
+            if request.name == "sold out":
+                raise SoldOutError
             await context.abort_with_status(rich_status())
 
 
-@pytest.mark.usefixtures("seats")
-@pytest.mark.parametrize("serve", [aio_server, participant_server])
-async def test_async_handler_keeps_its_rich_status_for_a_retry_and_for_other_callers(on_sqlite, serve, tmp_path):
+@pytest.fixture
+def async_seats(seats, tmp_path):
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/seats.db", poolclass=NullPool)
+    return AsyncSeats(async_sessionmaker(engine))
+
+
+@pytest.mark.parametrize("serve", [aio_server, participant_server])
+async def test_async_handler_keeps_its_rich_status_for_a_retry_and_for_other_callers(on_sqlite, serve, async_seats):
     async with (
         on_sqlite() as operator,
-        serve(AsyncSeats(async_sessionmaker(engine)), operator.coordinator.address) as address,
+        serve(async_seats, operator.coordinator.address) as address,
         grpc.aio.insecure_channel(address) as channel,
     ):
         for metadata in ((), as_step("hold"), as_step("hold")):
