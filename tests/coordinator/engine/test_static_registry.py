@@ -152,6 +152,15 @@ async def test_first_importer_keeps_its_claim_when_it_is_added_again(bench):
         assert bench.registry.serving(SERVICE) == ["redis"]
 
 
+async def test_importer_gives_up_its_claim_by_naming_its_own_services(bench):
+    await bench.registry.put_static(importer("billing"))
+    await bench.registry.announce(announcement("shop"))
+    assert bench.registry.serving(SERVICE) == ["billing", "shop"]
+
+    await bench.registry.put_static(replace(importer("billing"), services=("billing.Api",)))
+    assert bench.registry.serving(SERVICE) == ["shop"]
+
+
 async def test_two_servers_of_one_api_both_claim_its_imports(bench):
     await bench.registry.put_static(importer("north"))
     await bench.registry.put_static(importer("south"))

@@ -121,7 +121,8 @@ async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
         waiting = await saga_once_not_sent(coordinator, "s")
         assert waiting.intents[0].last_error == (
             "2 participants serve scenario.v1.StepService: one, two; name one in the step (`participant`, or"
-            " `participant_input`)"
+            " `participant_input`). If a static participant's proto only imports this service, run"
+            " `amends participant add` again with a --service for each of its own"
         )
         assert (waiting.state, waiting.intents[0].participant) == (saga_pb2.Saga.STATE_RUNNING, "")
         assert isinstance(
