@@ -42,10 +42,8 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.descriptor_pool import DescriptorPool
 
-    from amends.v1 import saga_definition_pb2 as pb
     from amends_coordinator.core.model.plan import CallPlan, Plan, StepPlan
-    from amends_coordinator.core.model.states import FailurePolicy, StepKind
-    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.core.model.states import FailurePolicy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

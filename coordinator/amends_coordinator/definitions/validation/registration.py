@@ -95,7 +95,6 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
-    from amends_coordinator.definitions.errors import ViolationList
     from amends_coordinator.definitions.validation.durations import Budget
     from amends_coordinator.definitions.validation.step_order import StepOrder
 

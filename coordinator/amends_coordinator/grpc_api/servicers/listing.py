@@ -27,15 +27,15 @@ from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
 
-    from amends.v1.saga_definition_pb2 import Call, SagaDefinition, Step
-    from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName
+    from amends.v1.saga_definition_pb2 import Call, Step
+    from amends_coordinator.core.model.ids import DefinitionVersion, StepName
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.waits import Waits
     from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
     from amends_coordinator.grpc_api.validation import Checks
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
-    from amends_coordinator.ports.ledger.filters import Position, ServedBy
+    from amends_coordinator.ports.ledger.filters import Position
 
     _Earliest = Literal["earliest_create_time", "earliest_update_time"]
     _Latest = Literal["latest_create_time", "latest_update_time"]

@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
     from amends_coordinator.grpc_api.handlers import Context
-    from amends_coordinator.grpc_api.validation import Checks
     from amends_coordinator.ports.ledger import FoundLetter, LetterGroup, StoredSaga
 
 

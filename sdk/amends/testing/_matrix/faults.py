@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from typing import TypeAlias
 
     from amends.testing._runtime.fault import CallSite, WriteSite
-    from amends_coordinator.rehearsal import Answer
 
     Send: TypeAlias = Callable[[], Awaitable[Answer]]
 

@@ -63,7 +63,6 @@ if TYPE_CHECKING:
     from amends._client.client import SagaClient
     from amends.testing._matrix.cases import FaultCase
     from amends.testing._matrix.report import Result
-    from amends.testing._matrix.world import MatrixSpec
     from amends.v1 import saga_pb2
 
 
