@@ -9,7 +9,7 @@ from typing import Any
 
 log = logging.getLogger("amends.participant")
 
-served_step: ContextVar[Any] = ContextVar("amends_current_step")
+step_variable: ContextVar[Any] = ContextVar("amends_current_step")
 """The `StepContext` of the running handler. It is here because lower layers cannot import `participant`."""
 
 rehearsal_warn: ContextVar[Callable[[str], None] | None] = ContextVar("amends_rehearsal_warn", default=None)
@@ -17,7 +17,7 @@ rehearsal_warn: ContextVar[Callable[[str], None] | None] = ContextVar("amends_re
 
 def current_warn() -> Callable[[str], None] | None:
     """Return a function that warns on behalf of the current step, even after its end. Outside a step, return None."""
-    step = served_step.get(None)
+    step = step_variable.get(None)
     if step is None:
         return None
     return rehearsal_warn.get() or (lambda text: log.warning("%s (saga %s)", text, step.saga_id))

@@ -32,7 +32,7 @@ from amends._shared.headers import (
     STEP,
     STEP_TIME,
 )
-from amends._shared.step_warnings import served_step
+from amends._shared.step_warnings import step_variable
 from amends.participant._wire import cut_utf8
 from amends.participant.errors import REFUSAL_CODES, NotInStep
 
@@ -435,7 +435,7 @@ def step_of(metadata: Mapping[str, str | bytes], *, time_remaining: Callable[[],
         ) from error
 
 
-CURRENT_STEP: ContextVar[StepContext] = served_step
+CURRENT_STEP: ContextVar[StepContext] = step_variable
 """Internal. Use `current_step` and `step_context`."""
 
 

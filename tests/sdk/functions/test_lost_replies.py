@@ -226,6 +226,27 @@ def test_html_in_place_of_json_is_no_rejection(post):
     assert not is_rejection(error_after(post, b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>"))
 
 
+@pytest.mark.parametrize("post", [requests.post, partial(httpx.post, verify=trusting(None))], ids=["requests", "httpx"])
+def test_decline_whose_body_is_no_json_is_a_rejection(post):
+    def read_decline(url, timeout_s):
+        response = post(url, timeout=timeout_s)
+        try:
+            raise PaymentError(response.json()["message"])
+        except ValueError:
+            raise PaymentError(response.text) from None
+
+    assert is_rejection(error_after(read_decline, b"HTTP/1.1 402 Payment Required\r\n\r\ndeclined"))
+
+
+def test_json_error_of_requests_that_is_raised_or_quoted_is_no_rejection():
+    truncated = error_after(with_requests, OK + b'\r\n{"id')
+    wrapper = PaymentError(f"the charge failed: {truncated}")
+    wrapper.__context__ = truncated
+
+    assert not is_rejection(truncated, requests.RequestException)
+    assert not is_rejection(wrapper)
+
+
 @pytest.mark.parametrize("post", [with_httpx, with_urllib, with_aiohttp])
 def test_json_error_of_the_standard_library_gets_a_warning(post, warned):
     """A body without a length ends at any close. A step that parses its own argument raises the same exception."""

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from http import HTTPStatus
-from json import JSONDecodeError
 from typing import Any
 
 from amends._definition.step_declarations import LOST_REPLY_ERRORS
 from amends._shared.optional_classes import is_any_of
+from amends._shared.tracing import exception_message
 from amends.participant.errors import OutcomeUnknownError, leaves_of
 
 _SOCKET_ERRORS = (*LOST_REPLY_ERRORS, BrokenPipeError, ConnectionAbortedError)
@@ -64,7 +64,12 @@ def follows_lost_reply(error: BaseException) -> bool:
     # The status comes first, because a decline needs no readable body.
     if statuses := _http_statuses(chain):
         return any(status in _GATEWAY_STATUSES for status in statuses)
-    return any(is_any_of(link, "requests.JSONDecodeError") for link in chain)
+
+    # A JSONDecodeError has no status. After a 402, `except ValueError: raise Declined(response.text)` has only met it
+    # on the way. A wrapper of a truncated response names it with `from`, or quotes it.
+    causes = [link.__cause__ for link in chain]
+    reported = (link for link in chain if link in causes or exception_message(link) in exception_message(error))
+    return any(is_any_of(link, "requests.JSONDecodeError") for link in reported)
 
 
 def ambiguous_cause(error: BaseException) -> str | None:
@@ -74,8 +79,8 @@ def ambiguous_cause(error: BaseException) -> str | None:
         return f"HTTP status {max(statuses)}" if max(statuses) >= HTTPStatus.INTERNAL_SERVER_ERROR else None
     if "RESOURCE_EXHAUSTED" in map(_grpc_code, chain):  # A quota is spent, or the response was too large.
         return "gRPC status RESOURCE_EXHAUSTED"
-    if any(isinstance(link, JSONDecodeError) for link in chain):  # An argument is invalid, or a response was cut off.
-        return "a JSONDecodeError"
+    if any(is_any_of(link, "json.JSONDecodeError", "requests.JSONDecodeError") for link in chain):
+        return "a JSONDecodeError"  # An argument is invalid, or a response was cut off.
     return None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from types import NoneType
 from typing import Any, get_args
 
@@ -57,24 +58,24 @@ def checked_field_numbers() -> tuple[int, ...]:
     return tuple(map(int, header.split(","))) if header else ()
 
 
+@dataclass
 class DroppedFields:
     """Warns once if a function gets a value that it does not declare. Only a hash of that value's name arrives."""
 
-    def __init__(self, function_name: str) -> None:
-        self._function_name = function_name
-        self._has_warned = False
+    function_name: str
+    has_warned: bool = False
 
     def check(self, request: Message) -> None:
-        if self._has_warned or not _has_unknown_bytes(request):
+        if self.has_warned or not _has_unknown_bytes(request):
             return
 
         allowed = checked_field_numbers()
         for _, message in python_messages(request):
             if has_undeclared_field(message, None, allowed) and not declares_removed_fields(message):
-                self._has_warned = True
+                self.has_warned = True
                 declared = f"{message.DESCRIPTOR.name}({', '.join(message.DESCRIPTOR.fields_by_name)})"
                 warn_in_step(
-                    f"{self._function_name} ignores an argument or a field that its caller has sent, because this"
+                    f"{self.function_name} ignores an argument or a field that its caller has sent, because this"
                     f" process knows only {declared}. Deploy a new parameter or field here before any caller passes it."
                     " This is logged once"
                 )
