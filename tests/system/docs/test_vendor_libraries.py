@@ -76,6 +76,11 @@ def test_guide_describes_the_installed_library():
     assert stripe.max_network_retries == 2
 
 
+def test_guide_gets_no_warning(checkout, caplog):
+    assert checkout().state == Saga.STATE_COMMITTED
+    assert [record.message for record in caplog.records if record.levelname == "WARNING"] == []
+
+
 @pytest.mark.parametrize("faults", [[], [429, 503, LOST, 409], repeat(LOST)], ids=["at once", "retry", "lookup"])
 def test_card_is_charged_once(checkout, mock, faults):
     assert checkout(faults).state == Saga.STATE_COMMITTED
