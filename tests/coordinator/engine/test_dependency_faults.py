@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends import Retry
+from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.engine.execution.executor import Executor
@@ -24,7 +25,6 @@ from tests.support.scenarios.sagas import steps
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ports.ledger import StoredSaga, Write
     from amends_coordinator.ports.participants import CallRequest
