@@ -18,8 +18,11 @@ rehearsal_warn: ContextVar[Callable[[str], None] | None] = ContextVar("amends_re
 def current_warn() -> Callable[[str], None] | None:
     """Return a function that warns on behalf of the current step, even after its end. Outside a step, return None."""
     step = step_variable.get(None)
-    if step is None:
-        return None
+    return None if step is None else warn_for(step)
+
+
+def warn_for(step: Any) -> Callable[[str], None]:
+    """Return a function that warns on behalf of a `StepContext`."""
     return rehearsal_warn.get() or (lambda text: log.warning("%s (saga %s)", text, step.saga_id))
 
 

@@ -1,10 +1,11 @@
 """A cancellation that loses work gets a warning for each saga, and the cure that the warning names works."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
-from amends import Committed, Rejected, RunningSaga, StepFailed
+from amends import Committed, Rejected, RunningSaga, Signal, StepFailed
 from amends._operator.functions import function_notes
 from amends.participant._runs.worker import Worker
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, on_virtual_time
@@ -47,6 +48,47 @@ def sale_with_a_deadline(shop, method="call", cure=""):
             sale.cancel()
             await saga.call("expire", shop.do("expire"))
         await asyncio.wait([sale])
+
+    return flow
+
+
+STOP = Signal("stop", Event)
+TIMERS = {
+    "sleep": lambda saga: saga.sleep("deadline", 20 * SECOND),
+    "wait_for": lambda saga: saga.wait_for("stop", Event, timeout=20 * SECOND),
+    "receive": lambda saga: saga.receive(STOP, timeout=20 * SECOND),
+    "past_pivot": lambda saga: saga.wait_for("stop", Event, timeout=20 * SECOND, past_pivot=True),
+}
+
+
+def slow_sale(shop, timer="sleep", delay="sleep", reaction="cancel"):
+    async def sell(saga):
+        await saga.pivot("pay", shop.do("pay", 1))
+        if delay == "sleep":
+            await saga.sleep("cool_off", MINUTE)
+        elif delay == "wait_for":
+            await saga.wait_for("go", Event)
+        elif delay == "retriable":
+            await saga.retriable("invoice", shop.do("invoice", 60))
+        else:
+            async with saga.savepoint():
+                await saga.call("invoice", shop.do("invoice", 60))
+        await saga.call("ship", shop.do("ship"))
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        sale = asyncio.create_task(sell(saga))
+        with suppress(StepFailed):
+            await TIMERS[timer](saga)
+
+        if reaction == "await":
+            await sale
+        elif reaction == "cancel":
+            sale.cancel()
+            await saga.sleep("replay", 2 * MINUTE)
+        elif reaction == "listen":
+            await saga.receive(STOP)
+            sale.cancel()
 
     return flow
 
@@ -150,6 +192,52 @@ async def test_timer_that_is_cancelled_or_meant_to_race_gets_no_warning(shop, cu
 
     assert shop.log == log
     assert shop.rehearsal.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("timer", "delay", "reaction"),
+    [
+        ("sleep", "sleep", "cancel"),
+        ("sleep", "sleep", "return"),
+        ("wait_for", "wait_for", "cancel"),
+        ("receive", "retriable", "cancel"),
+        ("receive", "savepoint", "cancel"),
+    ],
+)
+@on_virtual_time
+async def test_timeout_that_stops_the_task_of_the_pivot_is_reported(shop, timer, delay, reaction):
+    assert isinstance(await shop.run(slow_sale(shop, timer, delay, reaction)), Committed)
+
+    (warning,) = shop.rehearsal.warnings
+    assert "ship" not in shop.log
+    assert "timed out, and the function then stopped the task that ran the pivot" in warning
+
+
+@pytest.mark.parametrize(
+    ("timer", "reaction", "signal_s"),
+    [("sleep", "await", 30), ("sleep", "listen", 30), ("past_pivot", "cancel", 30), ("receive", "cancel", 10)],
+)
+@on_virtual_time
+async def test_sale_that_finishes_or_is_stopped_on_purpose_gets_no_warning(shop, timer, reaction, signal_s):
+    async with shop.started(slow_sale(shop, timer, "sleep", reaction)) as handle:
+        await at(signal_s)
+        await handle.signal("stop", Event("stop"))
+        assert isinstance(await shop.end(handle), Committed)
+
+    assert shop.rehearsal.warnings == []
+
+
+@on_virtual_time
+async def test_warning_names_each_withdrawn_step(shop):
+    call = shop.down_until(600, "send")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("pay", shop.do("pay"))
+        await first_of(saga.call("bill", call), saga.call("ship", call), saga.sleep("limit", 10 * SECOND))
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert "steps 'bill', 'ship', each of which was withdrawn" in shop.rehearsal.warnings[-1]
 
 
 @on_virtual_time

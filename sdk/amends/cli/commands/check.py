@@ -31,6 +31,7 @@ from amends.errors import CoordinatorError, DefinitionError
 from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, finding_lines
 from amends.participant._dispatch.services import descriptors_of, saga_functions_of
 from amends.participant._dry_import import dry_import
+from amends.participant._runs.replay import CANCELS_PENDING_STEP
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
@@ -127,7 +128,7 @@ def check(  # noqa: PLR0913 - one argument for each option
             findings = _incompatibilities(clean(against), request)
             if functions := saga_functions_of(services or []):
                 notes += _older_functions(functions, clean(against), request, findings)
-                findings += _replay(functions, clean(against), report)
+                findings += _replay(functions, clean(against), report, notes)
                 report["notes"] = notes
             fields = Incompatibility.DESCRIPTOR.fields_by_name
             report["findings"] = [{name: getattr(finding, name) for name in fields} for finding in findings]
@@ -176,14 +177,19 @@ def _with_condition_warnings(checked: Checked, missing_ok: Container[str]) -> Ch
     return checked.with_warnings(Violation(path, text) for text, path in paths.items())
 
 
-def _replay(functions: Sequence[Function], address: str, report: dict[str, object]) -> list[Incompatibility]:
-    """Return a finding for each problem, which names its first sagas. `report` gets every saga."""
+def _replay(
+    functions: Sequence[Function], address: str, report: dict[str, object], notes: list[str]
+) -> list[Incompatibility]:
+    """Return a finding for each problem, with its first sagas. `report` gets every saga, and `notes` the warnings."""
     typer.echo("Replaying the running sagas. This runs each saga function's own code, but calls no step.", err=True)
     findings: list[Incompatibility] = []
     problems: dict[str, str] = {}
     for (name, problem), saga_ids in sorted(asyncio.run(replay_sagas(functions, address)).items()):
-        problems |= dict.fromkeys(saga_ids, problem)
-        if problem:
+        is_warning = problem.startswith(CANCELS_PENDING_STEP)
+        problems |= dict.fromkeys(saga_ids, "" if is_warning else problem)
+        if is_warning:
+            notes.append(f"Warning: definition {name}, {', '.join(sorted(saga_ids))}: {problem}")
+        elif problem:
             description = f"definition {name}, {some_of(sorted(saga_ids), 10) or 'all sagas'}: {problem}"
             findings.append(
                 Incompatibility(

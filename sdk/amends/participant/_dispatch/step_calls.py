@@ -37,6 +37,7 @@ from amends._shared import engine_events
 from amends._shared.headers import LACKS_RESPONSE, REPLAY, WRAP_RESPONSE
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.saga_waits import around_saga_wait
+from amends._shared.step_warnings import warn_for
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections
@@ -239,8 +240,11 @@ class StepCalls:
             self._warn_of_code(call, step)
 
         is_lost = isinstance(context, BufferedContext) and context.has_ended()
-        if (is_lost or left_s < timeout_s / 2) and step.state.guard is None:  # A barrier stores the result itself.
-            self._keep_for_retry(step, verdict, context, is_lost=is_lost)
+        if is_lost or left_s < timeout_s / 2:
+            if timeout_s and not left_s and isinstance(verdict, Answer):
+                _warn_of_late_success(call, step)
+            if step.state.guard is None:  # A barrier stores the result itself.
+                self._keep_for_retry(step, verdict, context, is_lost=is_lost)
         return verdict
 
     def _keep_for_retry(self, step: StepContext, verdict: Verdict, context: HandlerContext, *, is_lost: bool) -> None:
@@ -330,6 +334,16 @@ def _watch_writes(method: ServedMethod, step: StepContext) -> bool:
     counts_writes = not method.ignore_database_writes
     step.state.counts_database_writes = counts_writes
     return counts_writes
+
+
+def _warn_of_late_success(call: Call, step: StepContext) -> None:
+    """A step with `compensation=False` arrives as read-only, so this cannot tell whether it had an effect."""
+    if step.kind is StepKind.READ_ONLY and step.step != LAUNCH_STEP:
+        warn_for(step)(
+            f"the handler of {call.method.name} succeeded after its deadline, and its step has nothing to undo, so any"
+            " effect may have followed a rollback. Raise its timeout=. If a late effect would do harm, give the step a"
+            " compensation"
+        )
 
 
 def _may_have_stopped_early(context: HandlerContext) -> bool:

@@ -36,7 +36,13 @@ class Inbox:
         self._wait_counts = Counter[str]()
 
     async def first_of(
-        self, names: Sequence[str], timeout: timedelta | None, deadline: datetime | None, *, past_pivot: bool
+        self,
+        names: Sequence[str],
+        timeout: timedelta | None,
+        deadline: datetime | None,
+        *,
+        past_pivot: bool,
+        is_receive: bool = False,
     ) -> HistoryStep:
         """Open one wait for each signal, and return the outcome of the first that ends."""
         where = f"signal {names[0]!r}"
@@ -52,6 +58,7 @@ class Inbox:
         first = waits[0].outcome
         for wait in waits:
             wait.outcome = first
+            wait.is_receive = is_receive
             self._run.ask(wait)
         return await self._run.branches.wait(first)
 
@@ -63,7 +70,7 @@ class Inbox:
             self._function.signal(signal.name, signal.value_type)  # raises unless it is declared
         by_name = {signal.name: signal for signal in signals}
 
-        outcome = await self.first_of(list(by_name), timeout, deadline, past_pivot=True)
+        outcome = await self.first_of(list(by_name), timeout, deadline, past_pivot=True, is_receive=True)
         if outcome.HasField("rejection"):
             return None
 

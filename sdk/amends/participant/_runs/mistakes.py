@@ -6,8 +6,9 @@ from collections.abc import Callable, Container, Iterable
 from enum import StrEnum
 
 from amends._definition.signals import EventUses
-from amends._shared.saga_functions import MAX_STEPS, STEP_CANCELLED
-from amends.participant._runs.branches import Branches
+from amends._shared.formats import some_of
+from amends._shared.saga_functions import MAX_STEPS, STEP_CANCELLED, signal_of
+from amends.participant._runs.branches import Branch, Branches
 from amends.participant._runs.endings import UNUSED_CALL
 from amends.participant._runs.history import History
 from amends.participant._runs.steps import AskedCall, AskedWait, OnCancel
@@ -37,13 +38,13 @@ class Mistake(StrEnum):
         " instead of a race. If the effect may stay, use retriable() or call(..., compensation=False)"
     )
     WITHDRAWN_CALL = (
-        "cancelled step %r, which was withdrawn and will never run. If it must run, await it or, after the pivot, use"
+        "cancelled %s which was withdrawn and will never run. If it must run, await it or, after the pivot, use"
         " retriable(). A TaskGroup cancels its other tasks when one fails. For a fallback, use try_call() with retry="
         " instead of a race. For a reminder, use call(..., compensation=False) in a savepoint"
     )
     INTERRUPTING_WAIT = (
         "was past its point of no return when the earlier wait %s. If that wait cancels or expires an order, cancel it"
-        " when the pivot returns. If it should race the later steps, pass past_pivot=True"
+        " when the pivot returns. If it should race the later steps, use sleep() or wait_for() with past_pivot=True"
     )
     OVERTAKEN_WAIT = (
         "began a call although its wait %r was over. A wait from before the point of no return does not interrupt the"
@@ -111,6 +112,10 @@ class Mistakes:
         self.events: list[tuple[str, Callable[[], object], EventUses]] = []
         self.false_step = ""
         self._interrupted_calls: set[int] = set()  # the ids of their weak references
+        self._withdrawn: list[str] = []
+        self._pivot_branch: Branch | None = None
+        self._early_waits: Container[str] = ()  # open at the pivot, and not declared to race the later steps
+        self._early_timeout = ""
         self._branches = branches
         self._history = history
 
@@ -127,7 +132,9 @@ class Mistakes:
 
     def check_cancelled(self, step: AskedCall, outcome: HistoryStep) -> None:
         if outcome.rejection.reason == STEP_CANCELLED and step.is_lost_if_withdrawn:
-            self.add(Mistake.WITHDRAWN_CALL, step.name)
+            self._withdrawn.append(repr(step.name))
+            subject = "steps %s, each of" if len(self._withdrawn) > 1 else "step %s,"
+            self.found[Mistake.WITHDRAWN_CALL] = subject % some_of(self._withdrawn, 20)
         # An effect that needs a cleanup gets no warning, because the run fails unless the function deals with it.
         elif step.has_effect_to_read and not step.needs_cleanup and step.cancellation is not OnCancel.ABANDON:
             self.add(Mistake.CANCELLED_EFFECT, step.name)
@@ -142,6 +149,19 @@ class Mistakes:
             was_sent = self._history.positions[step.name] < wait.earlier_step_count
             if was_sent and (self._history.has_seen_point_of_no_return or step.stored_kind == STEP_KIND_RETRIABLE):
                 self.add(Mistake.INTERRUPTING_WAIT, f"{wait.name!r} ended during step {step.name!r}")
+
+    def note_pivot(self, pivot: AskedCall, waits: Iterable[AskedWait]) -> None:
+        self._pivot_branch = pivot.branch
+        self._early_waits = {step.name for step in waits if step.is_receive or not step.wait.past_pivot}
+
+    def note_wait(self, wait: HistoryStep) -> None:
+        """Remember an early wait that has timed out, if no other wait ends before the pivot's task is stopped.
+
+        The timeout alone proves nothing, because it may be a pause or a reminder. A signal may end a subscription.
+        """
+        if self._pivot_branch and not self._pivot_branch.is_cancelled:
+            has_timed_out = wait.HasField("rejection") or not signal_of(wait.name)
+            self._early_timeout = wait.name if has_timed_out and wait.name in self._early_waits else ""
 
     def note_step_failure(self) -> None:
         """Remember the calls that the function holds. The step's exception may keep it from using them."""
@@ -172,6 +192,7 @@ class Mistakes:
         dropped = {method for reference, method in unused if reference() is None or not may_keep_calls}
         self.add(Mistake.DROPPED_CALL, " or ".join(sorted(dropped)))
 
+        self._check_early_timeout(has_returned=has_returned)
         self._check_events(has_returned=has_returned)
         for (question, _), reference in self.unanswered.items():
             # A function that still has the event may answer it after its wait.
@@ -186,6 +207,14 @@ class Mistakes:
             for step in calls:
                 if self._branches.is_left_behind(step.branch) and step.has_effect_to_read and not step.is_harmless:
                     self.add(Mistake.UNREAD_EFFECT, step.name)
+
+    def _check_early_timeout(self, *, has_returned: bool) -> None:
+        branch = self._pivot_branch
+        if branch is None or not self._early_timeout:
+            return
+        if branch.is_cancelled or (has_returned and self._branches.is_running(branch)):
+            subject = f"{self._early_timeout!r} timed out, and the function then stopped the task that ran the pivot"
+            self.add(Mistake.INTERRUPTING_WAIT, subject)
 
     def _check_events(self, *, has_returned: bool) -> None:
         for signal, event, uses in self.events:
