@@ -207,7 +207,7 @@ def _may_be_session(hint: Any) -> bool:
     return False
 
 
-def _is_unlike_session(hint: object) -> bool:
+def _is_unlike_session(hint: Any) -> bool:
     """Whether it is a concrete class, such as a model, whose author has probably left the session out."""
     is_loose = hint in (Any, object) or isinstance(hint, ABCMeta) or hasattr(hint, "begin")
     return isinstance(hint, type) and not is_loose
