@@ -100,6 +100,79 @@ async def test_full_threads_do_not_limit_async_steps(serving):
         assert [type(await each.wait()) for each in blocked] == [Committed] * 3
 
 
+async def test_step_that_hangs_does_not_stop_another_saga_function(serving):
+    """The orders also outnumber the slots for their function's runs."""
+    service = new_service(timeout_s=10 * BOUND_S)
+    recovered = threading.Event()
+    charges = []
+
+    @service.step
+    def charge(job: Job) -> None:
+        charges.append(job.number)
+        recovered.wait()
+
+    @service.step
+    def greet(job: Job) -> None: ...
+
+    @service.saga(timeout=timedelta(hours=1), concurrency=18)
+    def order(saga: amends.SyncRunningSaga, job: Job) -> None:
+        saga.pivot(charge(job))
+
+    @service.saga(timeout=timedelta(hours=1))
+    def sign_up(saga: amends.SyncRunningSaga, job: Job) -> None:
+        saga.pivot(greet(job))
+
+    async with serving(service, 16) as client, asyncio.timeout(BOUND_S):
+        try:
+            orders = [await client.start(order(Job(number))) for number in range(20)]
+            await eventually(lambda: len(charges) >= 12, what="the charges hang")
+            ends = await asyncio.gather(*(client.run(sign_up(Job(number))) for number in range(10)))
+
+            assert Counter(map(type, ends)) == {Committed: 10}
+            assert len(charges) == 12
+        finally:
+            recovered.set()
+
+        assert [type(await each.wait()) for each in orders] == [Committed] * 20
+    assert sorted(charges) == list(range(20))
+
+
+async def test_step_whose_concurrency_needs_every_thread_gets_them(serving):
+    service = new_service()
+    together = threading.Barrier(8, timeout=BOUND_S)
+
+    @service.step(concurrency=8)
+    def meet(job: Job) -> None:
+        together.wait()
+
+    async with serving(service, 8) as client:
+        assert await burst(client, saga_of(pivot=meet), 8) == {Committed: 8}
+
+
+async def test_concurrency_keeps_a_step_that_hangs_from_filling_the_capacity(tmp_path):
+    service = new_service(timeout_s=10 * BOUND_S)
+    recovered = asyncio.Event()
+
+    @service.step(concurrency=2)
+    async def charge(job: Job) -> None:
+        await recovered.wait()
+
+    @service.step
+    async def greet(job: Job) -> None: ...
+
+    async with in_process_coordinator(tmp_path) as node:
+        server = ParticipantServer("desk", coordinator=node.address, capacity=4)
+        server.add(service)
+        async with server, asyncio.timeout(BOUND_S):
+            await server.announced()
+            orders = [await node.client.start(saga_of(pivot=charge), Job(number)) for number in range(8)]
+
+            assert await burst(node.client, saga_of(pivot=greet), 4) == {Committed: 4}
+
+            recovered.set()
+            assert [type(await each.wait()) for each in orders] == [Committed] * 8
+
+
 @pytest.mark.parametrize("declines", [False, True])
 async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
     """S2: the run outlasts two attempts."""

@@ -5,6 +5,11 @@ full limit. The coordinator takes the attempt back, queues the call, and later s
 own limits, so they hold with several coordinators, behind a load balancer, and while a handler outlives its deadline.
 
 A handler that waits for a saga stops counting against the threads, because that saga's steps may need them.
+
+A method may hang on every thread that it gets. Unless it declares `concurrency`, it therefore starts a call only if as
+many threads stay free as it already holds, up to a quarter of the pool. Of 16 threads, a charge that hangs takes 12,
+its lookup 2 and its refund 1, which leaves one for the healthy methods. This limit has a name for each method, because
+the coordinator holds back all methods together that have named the same limit.
 """
 
 from __future__ import annotations
@@ -44,6 +49,8 @@ CROWDED_RATE = 4.0
 """The calls per second that start in that case."""
 MAX_SAGA_WAITS = 1_000
 """Each handler that waits for a saga keeps a thread."""
+MAX_SPARE_THREADS = 8
+"""A method leaves at most this many threads free, however large the pool is."""
 
 
 class LimitReachedError(Exception):
@@ -61,21 +68,34 @@ class LimitReachedError(Exception):
 
 @dataclass(eq=False, slots=True)
 class _Usage:
-    """The use of one limit. `running` includes the `saga_waits`, which only the limits on threads count."""
+    """The use of one limit. `running` includes the `saga_waits`, which only the limits on threads count.
+
+    `pool` is set for the threads of a method that must leave spare threads in that pool.
+    """
 
     limit: Limit
+    pool: _Usage | None = None
     running: int = 0
     saga_waits: int = 0
     next_start_s: float = -math.inf
 
     @property
+    def active(self) -> int:
+        return self.running - self.saga_waits
+
+    @property
     def is_full(self) -> bool:
-        return self.running - self.saga_waits >= self.limit.concurrency
+        if self.pool is None:
+            return self.active >= self.limit.concurrency
+
+        pool_size = self.pool.limit.concurrency
+        spare_count = min(self.active, pool_size // 4, MAX_SPARE_THREADS)
+        return spare_count > 0 and self.pool.active + spare_count >= pool_size
 
 
 @dataclass(eq=False, slots=True)
 class Permit:
-    """One call's place in its limits. `threads` has the pool's usage and the method's part of it, or nothing."""
+    """One call's place in its limits. `threads` has the method's usage of threads and the pool's, or nothing."""
 
     declared: tuple[_Usage, ...]
     threads: tuple[_Usage, ...]
@@ -105,8 +125,12 @@ class Limiter:
         loop = None if self._pool is None else asyncio.get_running_loop()
         threads: tuple[_Usage, ...] = ()
         if self._pool and method.sync:
-            # The second usage has no limit of its own. It counts this method's waits for `MANY_SAGA_WAITS`.
-            threads = (self._pool, self._usage(Limit(f"threads of {method.name}")))
+            own_threads = self._usage(Limit(f"threads of {method.name}"))
+            has_concurrency = any(limit.concurrency < math.inf for limit in method.limits)
+            own_threads.pool = None if has_concurrency else self._pool
+            # The method's limit comes first, so that a method that hangs names it even while the pool is full.
+            threads = (own_threads, self._pool)
+
         is_action = step is None or step.direction is Direction.ACTION
         declared = tuple(map(self._usage, method.limits))
         rank = (is_action, next(self._arrivals))
@@ -238,7 +262,7 @@ def _refuse_endless_wait(permit: Permit, methods: Iterable[str]) -> None:
                     f"{min(shared)}, so the waiting steps could take every slot. Limit only steps that do not wait"
                 )
 
-    if permit.threads and permit.threads[0].saga_waits >= MAX_SAGA_WAITS:
+    if permit.threads and permit.threads[-1].saga_waits >= MAX_SAGA_WAITS:
         raise UnsupportedRuntimeError(
             f"{MAX_SAGA_WAITS} `def` steps already wait for sagas, and each keeps a thread. Start the saga without "
             "waiting, or declare concurrency= on the step"

@@ -1,0 +1,90 @@
+"""Methods that hang leave threads for the others."""
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from amends._definition.options import Limit
+from amends.participant._dispatch.limiter import Limiter, LimitReachedError
+from amends.participant.context import Direction
+
+pytestmark = pytest.mark.unit
+
+STEP = SimpleNamespace(direction=Direction.ACTION, time_remaining=lambda: 0)
+"""A call with no time left is turned away without a wait."""
+
+
+async def start(limiter, name, count, *limits):
+    """Start calls that never end. Return their permits, and the limit that turned a call away."""
+    method = SimpleNamespace(name=name, sync=True, limits=limits)
+    calls = SimpleNamespace(permits=[], full_limit=None)
+    try:
+        for _ in range(count):
+            calls.permits.append(await limiter.acquire(method, STEP))
+    except LimitReachedError as error:
+        calls.full_limit = error.name
+    return calls
+
+
+@pytest.mark.parametrize(("threads", "expected"), [(1, 1), (3, 3), (4, 3), (16, 12), (100, 92)])
+async def test_one_method_leaves_spare_threads(threads, expected):
+    charges = await start(Limiter(threads), "Charge", 200)
+
+    assert len(charges.permits) == expected
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_three_methods_that_hang_in_any_order_leave_a_thread(seed):
+    limiter = Limiter(16)
+    dice = random.Random(seed)
+    for name in dice.choices(["Charge", "Lookup", "Refund"], k=20):
+        await start(limiter, name, dice.randint(1, 16))
+
+    greetings = await start(limiter, "Greet", 1)
+
+    assert len(greetings.permits) == 1
+
+
+async def test_method_that_hangs_shares_no_limit_name_with_a_healthy_one():
+    """The coordinator would queue their calls for the same room."""
+    limiter = Limiter(16)
+    started = [await start(limiter, name, 20) for name in ("Charge", "Lookup", "Refund", "Greet", "Ship")]
+    *_, greetings, shipments = started
+    charges = await start(limiter, "Charge", 1)
+
+    assert [len(calls.permits) for calls in started] == [12, 2, 1, 1, 0]
+    assert charges.full_limit == "threads of Charge"
+    assert greetings.full_limit == "threads of Greet"
+    assert shipments.full_limit == "threads"
+
+
+@pytest.mark.parametrize(("concurrency", "expected"), [(6, 6), (14, 14), (16, 16), (50, 16)])
+async def test_declared_concurrency_may_use_the_spare_threads(concurrency, expected):
+    charges = await start(Limiter(16), "Charge", 50, Limit("Payments", concurrency=concurrency))
+
+    assert len(charges.permits) == expected
+
+
+async def test_busy_method_gives_up_threads_even_if_it_always_asks_first():
+    limiter = Limiter(16)
+    charges = await start(limiter, "Charge", 20)
+
+    refund_count = 0
+    for permit in charges.permits:
+        limiter.release(permit)
+        await start(limiter, "Charge", 20)
+        refunds = await start(limiter, "Refund", 20)
+        refund_count += len(refunds.permits)
+
+    assert refund_count == 4
+
+
+async def test_handler_that_waits_for_a_saga_makes_room_for_its_own_method():
+    limiter = Limiter(16)
+    orders = await start(limiter, "Order", 20)
+
+    with limiter.saga_wait(orders.permits[0], ["Order"]):
+        nested = await start(limiter, "Order", 20)
+
+    assert len(nested.permits) == 1
