@@ -8,9 +8,10 @@ it on.
 from __future__ import annotations
 
 import os
+import threading
 import time
 import traceback
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
 
@@ -25,10 +26,20 @@ FRAME_LIMIT_BYTES = 300
 FRAME_COUNT = 3
 TRACEBACK_INTERVAL_S = 3_600.0
 """A traceback is logged again after this long, because the log may have been rotated."""
+LINES_PER_MINUTE = 10
+"""The most log records for one traceback. In an outage, every attempt of every waiting saga raises the same error."""
 _SDK = f"{Path(__file__).parents[2]}{os.sep}"
 
 DEV_INSTANCES: dict[str, str] = {}
 """By instance id, the participants of this process that are registered with a local `amends dev`."""
+
+
+@dataclass(slots=True)
+class _Repeats:
+    """How often one traceback has occurred in the minute that ends at `end_s`."""
+
+    end_s: float
+    count: int = 0
 
 
 class ExceptionReporter:
@@ -40,20 +51,44 @@ class ExceptionReporter:
         self.participant = participant
         self._details = wants_exception_details() if details is None else details
         self._logged: set[int] = set()
+        self._repeats: dict[int, _Repeats] = {}
         self._forget_s = 0.0
+        self._lock = threading.Lock()
 
     def log(self, source: str, error: BaseException, suffix: str = "") -> None:
-        """Log an exception. One that repeats a logged traceback gets a single line, with its own message."""
-        if (now_s := time.monotonic()) > self._forget_s:
-            self._logged = set()
-            self._forget_s = now_s + TRACEBACK_INTERVAL_S
+        """Log an exception. A repeated traceback gets a single line, and frequent repeats are only counted."""
         name = type(error).__name__
         origin = hash((source, *_origin(error)))
-        if origin in self._logged:
-            wire.log.error("%s raised %s again%s: %.500r", source, name, suffix, exception_message(error))
-        else:
+        with self._lock:
+            count, omitted_count = self._count(origin)
+            is_new = origin not in self._logged
             self._logged.add(origin)
+
+        if omitted_count > 0:
+            wire.log.error("%s raised %s in further calls that were not logged: %d", source, name, omitted_count)
+        if is_new:
             wire.log.error("%s raised %s%s", source, name, suffix, exc_info=error)
+        elif count <= LINES_PER_MINUTE:
+            note = ". Further repeats in this minute are only counted" if count == LINES_PER_MINUTE else ""
+            wire.log.error("%s raised %s again%s: %.500r%s", source, name, suffix, exception_message(error), note)
+
+    def _count(self, origin: int) -> tuple[int, int]:
+        """Return a traceback's count in this minute and, if the minute is new, how many the last one omitted."""
+        now_s = time.monotonic()
+        if now_s > self._forget_s:
+            self._logged = set()
+            # A count that has not been logged yet must stay.
+            self._repeats = {key: repeats for key, repeats in self._repeats.items() if repeats.count > LINES_PER_MINUTE}
+            self._forget_s = now_s + TRACEBACK_INTERVAL_S
+
+        omitted_count = 0
+        repeats = self._repeats.setdefault(origin, _Repeats(end_s=now_s))
+        if now_s >= repeats.end_s:
+            omitted_count = max(0, repeats.count - LINES_PER_MINUTE)
+            repeats.count = 0
+            repeats.end_s = now_s + 60
+        repeats.count += 1
+        return repeats.count, omitted_count
 
     def record(self, error: BaseException) -> None:
         """Add the exception to the call's server span, if there is one."""
