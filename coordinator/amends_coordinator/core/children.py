@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.assumptions import Assumption
 from amends_coordinator.core.budget import backoff_us
 from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.index.progress import Timer
@@ -74,7 +75,7 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
         draft.move(closed, IntentMove.ANSWERED_OK, response=response, unsettled=False, last_error="")
     elif answer.outcome is Outcome.REJECTED_SEALED:
         if child is None and call.unsettled:  # the input was refused, but an earlier start may still commit
-            draft.change(unproven=True)
+            draft.assume(Assumption.CHILD_NEVER_STARTED, call.step)
         closed = draft.close_attempt(call, answer)
         return _reject(draft, draft.put(closed, unsettled=False), answer)
     elif child is None:
@@ -92,7 +93,7 @@ def settle_child(draft: Draft, call: Intent, answer: AttemptResult) -> Failure |
 def _take_from_child(draft: Draft, call: Intent, child: ChildFacts, outcome: Outcome) -> None:
     """Apply what a child's end means for the whole saga."""
     if guards.child_passes_doubt(child):
-        draft.change(unproven=True)
+        draft.assume(Assumption.CHILD_OUTCOME, call.step)
     if outcome is not Outcome.UNKNOWN and guards.timeout_yields_to(draft.saga, call):
         allowed_time = min(draft.saga.deadline_time, call.created_time + plan_of(draft.saga, call).timeout_us)
         if draft.at.now >= allowed_time:  # the child has used time that the default meant for the later steps

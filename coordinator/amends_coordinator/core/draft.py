@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.assumptions import Assumption, with_assumption
 from amends_coordinator.core.distrust import explained_error
 from amends_coordinator.core.guards import REFUSALS, is_suspended
 from amends_coordinator.core.index.view import SagaView
@@ -99,7 +100,6 @@ class SagaChanges(TypedDict, total=False):
     failure: Failure | None
     point_of_no_return_passed: bool
     abort_requested: bool
-    unproven: bool
     compensations_owed: int
     deadline_time: Instant
     client: ClientSession
@@ -217,7 +217,7 @@ class Draft(SagaView):
         if answer.reason:
             last = replace(last, reason=answer.reason)
         if before or last.barrier_missing:
-            last = self._settle_barrier_mark(last, before, answer.outcome)
+            last = self._settle_barrier_mark(intent.step, last, before, answer.outcome)
         attempts = (
             *before,
             replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),
@@ -231,15 +231,19 @@ class Draft(SagaView):
             intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code, error_metadata=metadata
         )
 
-    def _settle_barrier_mark(self, last: Attempt, before: list[Attempt], outcome: Outcome) -> Attempt:
+    def _settle_barrier_mark(self, step: StepName, last: Attempt, before: list[Attempt], outcome: Outcome) -> Attempt:
         if last.barrier_missing and outcome is Outcome.UNKNOWN:
-            self.change(unproven=True)
+            self.assume(Assumption.BARRIER_COVERED_CALL, step)
             self.require_format(RECOVERY_FORMAT)
         elif last.barrier_missing and outcome is Outcome.SUCCEEDED:
             self.require_format(RECOVERY_FORMAT)  # the mark stays, because the barrier may have no row for this success
         else:  # the latest attempt inherits the mark, because older ones are dropped
             return replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
         return last
+
+    def assume(self, assumption: Assumption, step: str = "") -> None:
+        """Mark the saga unproven, and record why."""
+        self.saga = with_assumption(self.saga, assumption, step)
 
     def move_saga(self, move: SagaMove) -> None:
         self._progressed = True

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.assumptions import Assumption
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan
 from amends_coordinator.core.model.states import Direction, IntentState, StepKind
@@ -48,7 +49,7 @@ def clamp_future_times(draft: Draft) -> None:
             draft.put(intent, attempts=(*intent.attempts[:-1], last))
             may_have_run = intent.unsettled or intent.in_flight
             if _key_can_expire(draft.plan.by_name[intent.step], intent) and may_have_run:
-                draft.change(unproven=True)  # the key's age is unknown, so it may have expired
+                draft.assume(Assumption.KEY_REMEMBERED, intent.step)  # the key's age is unknown, so it may have expired
 
 
 def clamp_deadline(draft: Draft) -> None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.assumptions import Assumption, with_assumption
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.functions.launches import replace_run
@@ -59,7 +60,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
         return Instant(min(at.now, time + lost_us))
 
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
-    draft.change(unproven=with_doubt(saga).unproven)
+    draft.saga = with_doubt(draft.saga)
     # An older node does not know the marks that a restore leaves on the session and the intents.
     draft.require_format(RECOVERY_FORMAT)
     if saga.client is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
@@ -98,7 +99,7 @@ def with_doubt(saga: Saga) -> Saga:
 
     Apply it before an operator's command too, because the command may end the saga before the release.
     """
-    return replace(saga, unproven=True)
+    return with_assumption(saga, Assumption.NOTHING_LOST_IN_RESTORE)
 
 
 def report_missing_client(draft: Draft) -> None:

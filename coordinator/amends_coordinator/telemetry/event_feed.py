@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.assumptions import Explanation, explain_assumptions
 from amends_coordinator.core.model.states import IntentState, Outcome
 from amends_coordinator.telemetry.logs import LogTelemetry
 from amends_coordinator.telemetry.runs import began_run, run_change
@@ -77,7 +78,7 @@ class EventFeed(LogTelemetry):
                 saga_id=saga.id,
                 state=saga.state,
                 duration_us=until - saga.created_time,
-                unproven=saga.unproven,
+                assumptions=tuple(explain_assumptions(saga)),
                 failed_step=failure.step if failure else None,
                 failure_reason=failure.reason if failure else "",
                 failure_message=failure.message if failure else "",
@@ -307,7 +308,7 @@ class SagaStateChanged:
     saga_id: str
     state: SagaState
     duration_us: int
-    unproven: bool
+    assumptions: tuple[Explanation, ...]
     failed_step: str | None
     failure_reason: str
     failure_message: str

@@ -13,9 +13,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
+from amends_coordinator.core.assumptions import explain_assumptions
 from amends_coordinator.core.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals
-from amends_coordinator.core.guards import lost_fields, rests_on_assumption
+from amends_coordinator.core.guards import lost_fields
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
@@ -41,15 +42,6 @@ _CHECK_UNDO = (
     "if the action ran and the handler needs these fields, undo the work manually;"
     " if the handler finds its work by the action's key, declare by_key=True on the step"
 )
-_CHECK_UNKNOWN = (
-    "the outcome of these steps is unknown, and their compensations may have missed the work; check that no effect"
-    " remains, such as a charge; see docs/guides/http.md#when-the-bookings-id-is-lost"
-)
-_CHECK_RESOURCES = (
-    "check that the resources of these steps are gone, and that none of them existed before the saga;"
-    " see docs/guides/existing-apis.md"
-)
-_CHECK_EFFECTS = "check that each step took effect as often as reported; see docs/concepts/failure-model.md"
 
 
 class LogTelemetry:
@@ -99,10 +91,10 @@ class LogTelemetry:
 
     def _report_unproven(self, saga: Saga) -> None:
         """Warn of each such saga, because someone may have to correct it, and its client may never read the result."""
-        actions = (intent for intent in saga.intents if intent.direction is Direction.ACTION)
-        checks = {action.step: check for action in actions if (check := _what_to_check(saga, action))}
-        repair = "; ".join(dict.fromkeys(checks.values())) or _CHECK_EFFECTS
-        advice = {names.STEPS: ", ".join(checks)[:TEXT_LIMIT], names.REPAIR: repair}
+        assumptions = explain_assumptions(saga)
+        steps = dict.fromkeys(step for assumption in assumptions for step in assumption.steps)
+        repair = " ".join(assumption.description for assumption in assumptions)
+        advice = {names.STEPS: ", ".join(steps)[:TEXT_LIMIT], names.REPAIR: repair}
         self._log.warning(names.SAGA_UNPROVEN, **_saga_fields(saga), **advice)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
@@ -241,17 +233,6 @@ class LogTelemetry:
         if self._in_outage:
             self._in_outage = False
             self._log.info(names.LEDGER_BACK)
-
-
-def _what_to_check(saga: Saga, action: Intent) -> str:
-    """Return the advice for a step that has made its saga unproven, or ""."""
-    is_assumed = rests_on_assumption(saga.plan.by_name[action.step], action)
-    if action.state is not IntentState.SUCCEEDED:
-        return _CHECK_UNKNOWN if is_assumed else ""
-    compensation = saga.intent(action.step, Direction.COMPENSATION)
-    if compensation is not None and (is_assumed or compensation.state is IntentState.NOTHING_TO_UNDO):
-        return _CHECK_RESOURCES
-    return ""
 
 
 def _saga_fields(saga: Saga) -> dict[str, object]:

@@ -68,7 +68,7 @@ REPLAY_PAGES = 100  # of 100 sagas each; older sagas in the window are not repla
 
 _MAY_RETRY = frozenset({IntentState.PENDING, IntentState.WAITING, IntentState.PARKED})
 
-_HANDLER_EXCEPTION = re.compile(r".* raised (\w+); see the participant's log$")
+_HANDLER_EXCEPTION = re.compile(r".*? raised (\w+).*; see the participant's log$")
 _EFFECT_EXCEPTION = re.compile(r"(\w+)(: |$)")
 
 _Attributes: TypeAlias = dict[str, str | int | bool]
@@ -391,14 +391,14 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     if not has_outcome and (has_root or not is_continued):
         return
 
-    identity: _Attributes = {
+    common: _Attributes = {
         names.TRACE_SAGA_ID: saga.id,
         names.TRACE_DEFINITION: saga.plan.name,
         names.TRACE_VERSION: saga.plan.version,
     }
-    current = identity | {names.TRACE_STATE: saga.state.value}
     if saga.unproven:
-        current[names.TRACE_UNPROVEN] = True
+        common[names.TRACE_UNPROVEN] = True
+    current = common | {names.TRACE_STATE: saga.state.value}
     # `on_compensated` steps run after this span is exported, and a replay must build the same span.
     intents = (intent for intent in saga.intents if not _runs_after_end(saga, intent.step))
     left_out = sum(sum(intent.attempts_left_out.values()) for intent in intents)
@@ -422,7 +422,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     later_events = [event for event in events if event.time > blocked_time]
     if not has_root:
         state = SagaState.COMPENSATING if is_continued and was_running else SagaState.COMPENSATION_FAILED
-        attributes = identity | {names.TRACE_STATE: state.value}
+        attributes = common | {names.TRACE_STATE: state.value}
         yield root._replace(end_time=blocked_time, attributes=attributes, events=earlier_events)
     if has_outcome and is_continued:
         continued = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=later_events)

@@ -50,7 +50,7 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
         saga_id="t-1",
         state=SagaState.COMMITTED,
         duration_us=9_000,
-        unproven=True,
+        assumptions=((["hold"], "Check for a duplicate."),),
         failed_step=None,
         failure_reason="",
         failure_message="",
@@ -63,7 +63,8 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
         first,
         "t-1  hold → Hold  unknown  4 ms  attempt 2  same error  retry in 50 ms",
         f"t-1  hold → Hold  rejected  4 ms  attempt 3  NOT_FOUND  no  {NO_PROOF}  retry in 50 ms",
-        "t-1  COMMITTED in 9 ms  unproven: it rests on an assumption",
+        "t-1  COMMITTED in 9 ms",
+        "    unproven at step hold: Check for a duplicate.",
         first,
     ]
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.assumptions import assumption_of_undo
 from amends_coordinator.core.client_driven import plan_of
 from amends_coordinator.core.functions.launches import change_state, state_of
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
@@ -37,7 +38,7 @@ def settle(draft: Draft, step: StepPlan) -> None:
         compensate_alone(draft, step)
     elif guards.is_undone(compensation):
         if guards.rests_on_assumption(step, action):
-            draft.change(unproven=True)
+            draft.assume(assumption_of_undo(action), step.name)
         draft.move(action, IntentMove.REJECT)
 
 
@@ -45,7 +46,7 @@ def compensate_alone(draft: Draft, step: StepPlan) -> None:
     """Make a compensation due. A command may get here, and commands announce no calls."""
     action = action_of(draft, step)
     if action.state is IntentState.SUCCEEDED and guards.rests_on_assumption(step, action):
-        draft.change(unproven=True)
+        draft.assume(assumption_of_undo(action), step.name)
     schedule_retry(draft, new_intent(draft, step, Direction.COMPENSATION), 0)
 
 

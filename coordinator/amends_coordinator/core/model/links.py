@@ -55,6 +55,7 @@ class Links(Struct, frozen=True, kw_only=True):
         undo_keys: The idempotency keys of the calls by which the ancestors undo this saga once it has committed.
         is_held: The saga started under a hold, and its timeout has not begun.
         original: Set if the saga is a rerun. See `core.reruns`.
+        assumptions: Why the saga is unproven, as pairs of an assumption's name and a step. See `core.assumptions`.
 
     An older node drops the attributes that it does not know, and runs the saga by its own rules.
     """
@@ -67,6 +68,7 @@ class Links(Struct, frozen=True, kw_only=True):
     undo_keys: tuple[str, ...] = ()
     is_held: bool = False
     original: Original | None = None
+    assumptions: tuple[tuple[str, str], ...] = ()
 
 
 class ChildFacts(Struct, frozen=True, kw_only=True):

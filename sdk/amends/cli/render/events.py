@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
+from amends._operator.diagnosis import unproven_title
 from amends._operator.labels import LAUNCH_ADVICE
 from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
 from amends._shared.repair import cause_name, resolution_advice
@@ -83,7 +84,7 @@ class EventPrinter:
                 yield from self._dead_letter(event)
             case feed.SagaStateChanged():
                 self._forget_if_ended(event)
-                yield _state_line(event)
+                yield from _state_lines(event)
             case feed.ParticipantJoined():
                 served = ", ".join(cut(service, 2 * LONGEST_NAME) for service in event.services)
                 line = Text("+ ", GOOD).append(cut(event.participant), "bold")
@@ -192,13 +193,14 @@ def _wait_lines(call: feed.CallBlocked) -> Iterator[Text]:
         yield Text(f"    participant {cut(participant)} serves {served}", QUIET)
 
 
-def _state_line(saga: feed.SagaStateChanged) -> Text:
+def _state_lines(saga: feed.SagaStateChanged) -> Iterator[Text]:
     line = _saga_prefix(saga.saga_id).append(saga.state, STATE_STYLES[saga.state])
     if saga.state in FINAL_STATES:
         line.append(f" in {duration(saga.duration_us)}")
     if saga.failure_message or saga.failure_reason:
         who = f"{saga.failed_step}: " if saga.failed_step else ""
         line.append(f"  {cut(who + saga.failure_message, LONGEST_ERROR)} [{cut(saga.failure_reason, LONGEST_NAME)}]")
-    if saga.unproven:
-        line.append("  unproven: it rests on an assumption", BACKWARD)
-    return line
+    yield line
+
+    for steps, description in saga.assumptions:
+        yield Text(f"    {cut(unproven_title(steps), LONGEST_ERROR)}: {description}", BACKWARD)

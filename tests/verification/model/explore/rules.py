@@ -586,6 +586,11 @@ def ends_are_final(move: Move) -> Iterator[str]:
             yield f"dead letter {letter.id} disappeared or was opened again"
     if before.unproven and not saga.unproven:
         yield "the saga is not unproven any more"
+    assumptions = saga.links.assumptions if saga.links else ()
+    if saga.unproven and not before.unproven and not assumptions:
+        yield "the saga has become unproven, and does not say why"
+    if before.links and not set(before.links.assumptions).issubset(assumptions):
+        yield "the saga has lost an assumption"
     if saga.state.ended is (saga.ended_time is None):
         yield "ended_time does not match the state"
 

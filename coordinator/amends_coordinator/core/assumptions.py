@@ -1,0 +1,113 @@
+"""Records why a saga is unproven, and explains it to the person who must check the saga.
+
+No decision reads these records. An older node writes none, and drops those that it finds.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.links import Links
+from amends_coordinator.core.model.states import IntentState
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.saga import Intent, Saga
+
+MAX_ASSUMPTIONS = 50
+"""Every write of a saga repeats its records, and each item of a fan-out can add one."""
+
+
+class Assumption(Enum):
+    """What the coordinator has assumed, and what a person should check. The ledger stores the member's name."""
+
+    UNKNOWN_ACTION_UNDONE = (
+        "The action's outcome is unknown, and its compensation may have missed the work. amends assumed that it did"
+        " not. Check in the service that no effect remains, such as a charge."
+    )
+    NO_LATE_ACTION = (
+        "An attempt's outcome is unknown, and no compensation ran. amends assumed that the action left no effect, and"
+        " will not arrive late. Check in the service that no effect has appeared."
+    )
+    OWN_RESOURCE_REMOVED = (
+        "amends assumed that the compensation removed this saga's own resource, and that no delayed request created it"
+        " again. Check that the resource is gone, and that it did not exist before the saga."
+    )
+    APPLIED_ONCE = (
+        "A call was retried after an unknown outcome, and its service may ignore idempotency keys. amends assumed that"
+        " it took effect at most once. Check the service for a duplicate."
+    )
+    KEY_REMEMBERED = (
+        "A call's idempotency window may have passed before its retry. amends assumed that it took effect at most"
+        " once. Check the service for a duplicate."
+    )
+    UNDONE_EARLIER = (
+        "A retry of the compensation found nothing to undo, so amends assumed that an earlier attempt had undone the"
+        " work. Check in the service that the work is gone."
+    )
+    UNDONE_WITHOUT_RESPONSE = (
+        "The compensation may have run without the action's response. amends assumed that it still found the work."
+        " Check in the service that the work was undone exactly once."
+    )
+    BARRIER_COVERED_CALL = (
+        "An attempt with an unknown outcome may have reached an instance without the barrier. amends assumed that it"
+        " left no extra effect. Check the service for a duplicate, or for work that was not undone."
+    )
+    CHILD_OUTCOME = "amends assumed that the outcome of an unproven child saga is true. Check that saga's assumptions."
+    CHILD_NEVER_STARTED = (
+        "A start of the child saga got no answer, and its retry was refused. amends assumed that the child never"
+        " started. Check that no saga has the child's id."
+    )
+    CLIENT_INTENDED_STEPS = (
+        "The client resumed the saga, and assumed that it has the intended steps. Check the steps that the client's"
+        " log names."
+    )
+    NOTHING_LOST_IN_RESTORE = (
+        "The saga was restored from a backup, and amends assumed that nothing after the backup changed its outcome."
+        " Check each step against its service's records."
+    )
+    UNRECORDED = (
+        "The outcome rests on an assumption whose step the ledger has not recorded. Check that each step took effect"
+        " as often as reported, and begin with those that have failed attempts."
+    )
+
+
+class Explanation(NamedTuple):
+    """One assumption. `steps` is empty if it concerns the whole saga."""
+
+    steps: list[str]
+    description: str
+
+
+def with_assumption(saga: Saga, assumption: Assumption, step: str = "") -> Saga:
+    """Mark a saga unproven, and record why."""
+    links = saga.links or Links()
+    record = (assumption.name, step)
+    if len(links.assumptions) >= MAX_ASSUMPTIONS:
+        record = (Assumption.UNRECORDED.name, "")
+    if record not in links.assumptions:
+        links = replace(links, assumptions=(*links.assumptions, record))
+    return replace(saga, unproven=True, links=links)
+
+
+def assumption_of_undo(action: Intent) -> Assumption:
+    """Return what a rollback assumes about an action that is still unsettled."""
+    if action.state is IntentState.SUCCEEDED:
+        return Assumption.OWN_RESOURCE_REMOVED
+    return Assumption.UNKNOWN_ACTION_UNDONE
+
+
+def explain_assumptions(saga: Saga) -> list[Explanation]:
+    """Return each of a saga's assumptions once, with its steps."""
+    steps_of: dict[Assumption, list[str]] = {}
+    for name, step in (saga.links or Links()).assumptions:
+        assumption = Assumption.__members__.get(name, Assumption.UNRECORDED)  # A newer node may know more.
+        steps = steps_of.setdefault(assumption, [])
+        if step:
+            steps.append(step)
+
+    if saga.unproven and not steps_of:
+        steps_of[Assumption.UNRECORDED] = []
+    return [Explanation(steps, assumption.value) for assumption, steps in steps_of.items()]
