@@ -99,7 +99,9 @@ async def send(
         if expired and asyncio.get_running_loop().time() - started_s > timeout_s * DEADLINE_TOLERANCE:
             return timed_out(timeout_s)
 
-        if problem := _size_problem(error.details() or "", limit_bytes):
+        # The message of a handler's exception may quote the size error of another call.
+        is_exception = error.code() is grpc.StatusCode.UNKNOWN
+        if not is_exception and (problem := _size_problem(error.details() or "", limit_bytes)):
             return _too_large(request, problem)
 
         answer = _error_answer(error, secret)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import traceback
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from opentelemetry import context
 from opentelemetry.context import Context
@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Mapping
 
     from opentelemetry.trace import Span
+
+ExceptionDetails: TypeAlias = bool | Literal["ledger"]
+"""Who gets an exception's message and stack. True means spans, and "ledger" means the saga's last error too."""
 
 EXCEPTION_DETAILS = "AMENDS_EXCEPTION_DETAILS"
 EXCEPTION_EVENT = "exception"
@@ -42,9 +45,14 @@ def _attached(replacement: Context) -> Generator[None]:
         context.detach(token)
 
 
+def exception_details_setting() -> ExceptionDetails:
+    text = variable(EXCEPTION_DETAILS)
+    return "ledger" if text.lower() == "ledger" else bool(parse_bool(text))
+
+
 def wants_exception_details() -> bool:
     """Return whether the environment lets spans hold the messages and stacks of exceptions."""
-    return bool(parse_bool(variable(EXCEPTION_DETAILS)))
+    return bool(exception_details_setting())
 
 
 def record_exception(

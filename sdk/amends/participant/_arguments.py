@@ -35,6 +35,12 @@ def check_type(name: str, value: object, expected: type) -> None:
         raise InvalidParticipantError(f"{name} must be of type {expected.__name__}, got {type(value).__name__}")
 
 
+def check_exception_details(value: object) -> None:
+    """Require a value of `exception_details`, or None."""
+    if not isinstance(value, bool | None) and value != "ledger":
+        raise InvalidParticipantError(f'exception_details must be of type bool or "ledger", got {value!r}')
+
+
 def check_name(name: object) -> None:
     """Require a valid participant name."""
     if not isinstance(name, str) or not NAME.fullmatch(name):

@@ -32,6 +32,7 @@ REASON_LIMIT_BYTES = 256
 METADATA_LIMIT_BYTES = 1024
 MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf Duration
 
+SEE_LOG = "; see the participant's log"
 CHECKED_SUFFIX = ".checked"
 """Ends an instance id. It replaces `headers.ROW_CHECKED`, which a server without a step interceptor never sends."""
 
@@ -108,8 +109,8 @@ def aborted(text: str) -> Refusal:
     return status(grpc.StatusCode.ABORTED, text)
 
 
-def masked(source: str, error: BaseException, *, participant: str = "") -> Refusal:
-    """Report an unexpected exception by type only. Its message stays in the participant's log."""
+def masked(source: str, error: BaseException, *, participant: str = "", origin: str = "") -> Refusal:
+    """Report an unexpected exception by its type and `origin`, instead of the text that gRPC would send."""
     if isinstance(error, OutcomeUnknownError):
         if error.rejection is not None:
             no_retry = ((headers.RETRY, "no"),)
@@ -120,9 +121,10 @@ def masked(source: str, error: BaseException, *, participant: str = "") -> Refus
 
         # An interceptor of a sync server can erase the trailers of an error.
         repeated = "".join(headers.IN_MESSAGE.format(*pair) for pair in trailers)
-        text = _cut_message(str(error), TEXT_LIMIT_BYTES - len(repeated)) + repeated
+        message = f"{error}; raised{origin}" if origin else str(error)
+        text = _cut_message(message, TEXT_LIMIT_BYTES - len(repeated)) + repeated
         return status(grpc.StatusCode.UNKNOWN, text, trailers, _retry_info(error.retry_after))
-    return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}; see the participant's log")
+    return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}{origin}{SEE_LOG}")
 
 
 def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:

@@ -1,6 +1,7 @@
 """Direct calls behave as calls over the socket do. Each test with the `path` fixture runs both ways."""
 
 import asyncio
+import re
 import threading
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -215,8 +216,9 @@ async def test_step_errors(url, path, answers):
         ("UNKNOWN", "RESOURCE_EXHAUSTED", "RESPONSE_TOO_LARGE", None),
         ("UNKNOWN", "RESOURCE_EXHAUSTED", "RESPONSE_TOO_LARGE", None),
     ]
-    crashed = "the handler of direct.Desk/Work raised ValueError; see the participant's log"
-    assert [each.message for each in results[1:4]] == ["sold out", "closed", crashed]
+    crashed = r"the handler of direct.Desk/Work raised ValueError in \S+\.work \(line \d+\); see the participant's log"
+    assert [each.message for each in results[1:3]] == ["sold out", "closed"]
+    assert re.fullmatch(crashed, results[3].message)
 
 
 async def test_deadline_cancels_a_waiting_step_and_fails_one_that_blocks_the_loop(url, path, answers):

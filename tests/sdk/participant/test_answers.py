@@ -113,7 +113,8 @@ async def test_unexpected_exception_is_logged_and_masked(caplog: pytest.LogCaptu
 
     with caplog.at_level(logging.INFO, "amends.participant"):
         answer = await answer_of(behaviour)
-    text = f"the handler of {RESERVE} raised ValueError; see the participant's log"
+    place = f"{__name__}.behaviour (line {behaviour.__code__.co_firstlineno + 1})"
+    text = f"the handler of {RESERVE} raised ValueError in {place}; see the participant's log"
     assert (answer.code, answer.text, answer.trailers) == (grpc.StatusCode.UNKNOWN, text, {})
     ours = [record for record in caplog.records if record.name == "amends.participant"]
     (record,) = [record for record in ours if record.levelno >= logging.ERROR]

@@ -13,6 +13,7 @@ import grpc
 from google.protobuf.message import Message
 
 from amends._shared import headers
+from amends._shared.tracing import ExceptionDetails
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch.call import (
@@ -97,11 +98,16 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
         capacity: The most concurrent steps; 0 means unlimited. Give the `Announcer` the same value.
         threads: The size of the thread pool for sync handlers; see `ParticipantServer`.
-        exception_details: Whether spans get the message and stack of a handler's exception; see `ParticipantServer`.
+        exception_details: Who gets the message and stack of a handler's exception; see `ParticipantServer`.
     """
 
     def __init__(
-        self, participant: str, *, capacity: int = 0, threads: int = 16, exception_details: bool | None = None
+        self,
+        participant: str,
+        *,
+        capacity: int = 0,
+        threads: int = 16,
+        exception_details: ExceptionDetails | None = None,
     ) -> None:
         threads = arguments.integer("threads", threads, 1)
         self._in_flight = CallsInFlight()

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 import grpc
 
+from amends._shared.tracing import ExceptionDetails
 from amends.participant import _wire as wire
 from amends.participant._dispatch.exception_reports import ExceptionReporter
 from amends.participant._dispatch.step_calls import PROPAGATED
@@ -31,7 +32,7 @@ UNMASKED = (*PROPAGATED, grpc.aio.BaseError)  # gRPC handles its own exceptions
 class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
     """The outermost interceptor of a participant's server."""
 
-    def __init__(self, participant: str, *, exception_details: bool | None = None) -> None:
+    def __init__(self, participant: str, *, exception_details: ExceptionDetails | None = None) -> None:
         self._reporter = ExceptionReporter(participant, details=exception_details)
 
     async def intercept_service(

@@ -38,6 +38,7 @@ from amends._shared.headers import LACKS_RESPONSE, REPLAY, WRAP_RESPONSE
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.saga_waits import around_saga_wait
 from amends._shared.step_warnings import warn_for
+from amends._shared.tracing import ExceptionDetails
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections
@@ -105,7 +106,7 @@ class StepCalls:
         capacity: int,
         in_flight: CallsInFlight,
         threads: int | None = None,
-        exception_details: bool | None = None,
+        exception_details: ExceptionDetails | None = None,
         virtual_time: bool = False,
     ) -> None:
         arguments.check_type("participant", participant, str)
@@ -307,7 +308,8 @@ class StepCalls:
             if _must_propagate(error, call):
                 raise
             self.exceptions.log(f"the handler of {call.method.name}", error, _log_suffix(step))
-            return self.exceptions.report(f"the handler of {call.method.name}", error)
+            saga_request = None if step is None else call.message
+            return self.exceptions.report(f"the handler of {call.method.name}", error, saga_request)
 
     async def _run_recorded(self, run: _Run, call: Call, step: StepContext) -> Verdict:
         """Run the handler, and record the database writes of an undeclared action for `amends.http`."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import grpc
 from google.protobuf.message import Message
 
+from amends._shared.tracing import ExceptionDetails
 from amends.participant import _wire as wire
 from amends.participant._dispatch.call import (
     GRPC_PREFIX,
@@ -47,10 +48,12 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
         capacity: The most concurrent steps; 0 means unlimited. Announce no more than the server has threads, or calls
             spend their deadline waiting for one.
-        exception_details: Whether spans get the message and stack of a handler's exception; see `ParticipantServer`.
+        exception_details: Who gets the message and stack of a handler's exception; see `ParticipantServer`.
     """
 
-    def __init__(self, participant: str, *, capacity: int = 0, exception_details: bool | None = None) -> None:
+    def __init__(
+        self, participant: str, *, capacity: int = 0, exception_details: ExceptionDetails | None = None
+    ) -> None:
         self._in_flight = CallsInFlight()
         self._calls = StepCalls(
             participant, capacity=capacity, in_flight=self._in_flight, exception_details=exception_details

@@ -173,7 +173,7 @@ async def test_a_changed_request_and_an_exception_are_listed_without_payloads(ch
     assert "than in the history (it differs in card)." in result.stdout
     assert "renew: may not suit its unfinished sagas, version " in result.stdout
     assert "parent: fine, version " in result.stdout
-    assert "upgrade: this code would stop with FUNCTION_RAISED: the function raised ValueError\n" in result.stdout
+    assert "upgrade: this code would stop with FUNCTION_RAISED: the function raised ValueError in " in result.stdout
 
 
 @pytest.mark.exhaustive
