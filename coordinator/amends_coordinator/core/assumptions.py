@@ -85,7 +85,7 @@ def with_assumption(saga: Saga, assumption: Assumption, step: str = "") -> Saga:
     """Mark a saga unproven, and record why."""
     links = saga.links or Links()
     record = (assumption.name, step)
-    if len(links.assumptions) >= MAX_ASSUMPTIONS:
+    if record not in links.assumptions and len(links.assumptions) >= MAX_ASSUMPTIONS:
         record = (Assumption.UNRECORDED.name, "")
     if record not in links.assumptions:
         links = replace(links, assumptions=(*links.assumptions, record))

@@ -347,7 +347,7 @@ def test_key_of_unknown_age_makes_the_saga_unproven():
         [5000s] start
           call reserve action #1
         [10s] adopt
-          unproven
+          unproven: KEY_REMEMBERED of reserve
           call reserve action #2
         """,
     )

@@ -70,7 +70,7 @@ def test_unsealed_refusal_after_unknown_is_compensated() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
     assert saga.unproven
@@ -164,7 +164,7 @@ def test_unsealed_not_found_leads_to_compensation_by_key() -> None:
         reserve compensation NOT_FOUND
           reserve compensation NOTHING_TO_UNDO
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
     assert saga.unproven

@@ -56,7 +56,7 @@ def test_report_may_overtake_the_answer_of_the_start() -> None:
         ship report COMPENSATED unproven
           ship action REJECTED
           saga COMPENSATING, NO_CARRIER of ship
-          unproven
+          unproven: CHILD_OUTCOME of ship
         ship child runs
           late answer dropped
         """,
@@ -285,7 +285,7 @@ def test_invalid_input_after_an_unknown_start_is_unproven() -> None:
         ship invalid input
           ship action REJECTED
           saga COMPENSATED, INVALID_INPUT of ship
-          unproven
+          unproven: CHILD_NEVER_STARTED of ship
         """,
     )
 

@@ -83,7 +83,7 @@ def test_retry_without_a_guarantee_is_unproven() -> None:
         reserve UNKNOWN
           reserve action waits until 2s
         wake
-          unproven
+          unproven: APPLIED_ONCE of reserve
           call reserve action #2
         reserve OK
           reserve action SUCCEEDED

@@ -95,7 +95,7 @@ def test_sibling_is_cancelled_as_unknown_after_the_grace() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
     assert saga.unproven
@@ -267,7 +267,7 @@ def test_abort_while_an_action_waits() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
     assert saga.unproven

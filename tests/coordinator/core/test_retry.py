@@ -150,7 +150,7 @@ def test_expired_action_key_needs_force_and_is_unproven() -> None:
           refused: KEY_EXPIRED
         retry capture action forced
           capture action PENDING
-          unproven
+          unproven: KEY_REMEMBERED of capture
           dead letter closed: capture action BUDGET_SPENT
         wake
           call capture action #2
@@ -185,7 +185,7 @@ def test_expired_compensation_key_needs_force_and_is_unproven() -> None:
         retry reserve compensation forced
           reserve compensation PENDING
           saga COMPENSATING
-          unproven
+          unproven: KEY_REMEMBERED of reserve
           dead letter closed: reserve compensation BUDGET_SPENT
         wake
           call reserve compensation #2

@@ -32,7 +32,7 @@ def test_not_found_after_the_settle_delay_is_trusted_but_unproven() -> None:
           reserve lookup REJECTED
           reserve action REJECTED
           saga COMPENSATED, NOT_FOUND of reserve
-          unproven
+          unproven: NO_LATE_ACTION of reserve
         """,
     )
     assert saga.unproven
@@ -78,7 +78,7 @@ def test_not_found_after_the_idempotency_window_is_not_trusted() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
 
@@ -124,7 +124,7 @@ def test_removed_rejected_codes_are_unknown() -> None:
         pay compensation OK
           pay compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of pay
         """,
     )
     assert saga.unproven
@@ -189,7 +189,7 @@ def test_already_done_after_unknown_may_have_happened() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
     assert saga.unproven
@@ -212,7 +212,7 @@ def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
     assert saga.unproven
@@ -261,7 +261,7 @@ def test_unknown_at_most_once_action_is_compensated() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
 
@@ -280,7 +280,7 @@ def test_at_most_once_in_flight_at_a_crash() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven
+          unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
 

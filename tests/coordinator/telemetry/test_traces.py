@@ -18,6 +18,7 @@ from tests.support.scenarios.coordinator import InProcessCoordinator, in_process
 from tests.support.scenarios.raw import RawSteps, Reply, raw_steps
 from tests.support.scenarios.sagas import Do, steps
 from tests.support.telemetry.receiver import Receiver
+from tests.support.waiting import eventually
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -159,6 +160,19 @@ async def test_repairs_and_restarts_repeat_no_span(sink, tmp_path, monkeypatch):
     assert {span.parent_id for span in spans if span is not root} == {root.span_id}
     undos = [span.events for span in spans if span.attributes.get("amends.direction") == "compensation"]
     assert undos == [("amends.error",), ("amends.error",), ()]
+
+
+@pytest.mark.slow
+async def test_span_of_a_blocked_rollback_has_the_unproven_mark(sink, tmp_path):
+    replies = {"c": [NO], "undo_b": [LOST, Reply(code=grpc.StatusCode.NOT_FOUND)], "undo_a": [NO] * 20}
+    async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps(replies) as participant:
+        await coordinator.announce("steps", participant.address)
+        await coordinator.client.run(steps("a", "b", "c", undo_retry=ONCE_MORE), ScenarioInput(), saga_id="s-1")
+        await eventually(lambda: any(span.name.startswith("saga ") for span in sink.spans), what="the span arrives")
+
+    (root,) = (span for span in sink.spans if span.name.startswith("saga "))
+    assert root["amends.saga.state"] == "COMPENSATION_FAILED"
+    assert root["amends.saga.unproven"] is True
 
 
 @pytest.mark.slow

@@ -248,7 +248,7 @@ def _decided(before: Saga, decision: Decision) -> Iterator[str]:
     if after.state is not before.state:
         yield f"saga {after.state}" + _why(before, after)
     if after.unproven and not before.unproven:
-        yield "unproven"
+        yield "unproven: " + ", ".join(" of ".join(filter(None, record)) for record in after.links.assumptions)
     for letter in decision.records.dead_letters:
         where = f"{letter.step} {str(letter.direction).lower()}" if letter.step else "saga"
         yield f"dead letter{' closed' if letter.closed_time is not None else ''}: {where} {letter.reason}"
