@@ -8,12 +8,14 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
 import amends
 from amends import Committed, Compensated, ParticipantServer, Rejected, Saga, Service, SyncSagaClient, current_step
 from amends.errors import DefinitionError, UnsupportedRuntimeError
+from amends.participant._dispatch import limiter
 from amends.v1 import saga_pb2
 from tests.support.scenarios.coordinator import in_process_coordinator, ledger_file
 from tests.support.waiting import eventually, pause
@@ -149,12 +151,37 @@ async def test_step_whose_concurrency_needs_every_thread_gets_them(serving):
         assert await burst(client, saga_of(pivot=meet), 8) == {Committed: 8}
 
 
-async def test_concurrency_keeps_a_step_that_hangs_from_filling_the_capacity(tmp_path):
+async def test_burst_of_a_healthy_step_gets_all_threads_but_one(serving):
+    service = new_service()
+    ended = threading.Semaphore(0)
+    running = set()
+
+    @service.step
+    def resize(job: Job) -> None:
+        running.add(job.number)
+        ended.acquire(timeout=BOUND_S)
+        running.remove(job.number)
+
+    async with serving(service, 8) as client:
+        ends = asyncio.create_task(burst(client, saga_of(pivot=resize), 12))
+        await eventually(lambda: len(running) == 6, what="the step leaves two spare threads")
+        with patch.object(limiter, "BUSY_S", BOUND_S):
+            ended.release()
+            await eventually(lambda: len(running) == 7, what="the step leaves one spare thread")
+
+        ended.release(11)
+        assert await ends == {Committed: 12}
+
+
+@pytest.mark.parametrize(("concurrency", "expected"), [(None, 3), (2, 2)])
+async def test_step_that_hangs_does_not_fill_the_capacity(tmp_path, concurrency, expected):
     service = new_service(timeout_s=10 * BOUND_S)
     recovered = asyncio.Event()
+    charges = []
 
-    @service.step(concurrency=2)
+    @service.step(concurrency=concurrency)
     async def charge(job: Job) -> None:
+        charges.append(job.number)
         await recovered.wait()
 
     @service.step
@@ -166,8 +193,10 @@ async def test_concurrency_keeps_a_step_that_hangs_from_filling_the_capacity(tmp
         async with server, asyncio.timeout(BOUND_S):
             await server.announced()
             orders = [await node.client.start(saga_of(pivot=charge), Job(number)) for number in range(8)]
+            await eventually(lambda: len(charges) >= expected, what="the charges hang")
 
             assert await burst(node.client, saga_of(pivot=greet), 4) == {Committed: 4}
+            assert len(charges) == expected
 
             recovered.set()
             assert [type(await each.wait()) for each in orders] == [Committed] * 8

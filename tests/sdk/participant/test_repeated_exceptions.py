@@ -4,8 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from amends import current_step
 from amends.participant._dispatch import exception_reports
 from amends.participant._dispatch.exception_reports import LINES_PER_MINUTE, TRACEBACK_INTERVAL_S, ExceptionReporter
+from shop.inventory.v1.inventory_pb2 import ReserveResponse
+from tests.sdk.participant.plain_client import reserve, serving
+from tests.support.participant.calls import as_step
 
 pytestmark = pytest.mark.unit
 
@@ -54,3 +58,34 @@ def test_frequent_exception_hides_no_other(caplog):
     reporter.log("refund", ConnectionError())
 
     assert caplog.messages == ["charge raised KeyError", "refund raised ConnectionError"]
+
+
+def test_summaries_are_spaced_out_except_for_the_final_one(caplog):
+    reporter = ExceptionReporter("shop")
+    fail(reporter, LINES_PER_MINUTE)
+    caplog.clear()
+
+    for _ in range(5):
+        fail(reporter, 2)
+        reporter.log_omitted()
+    reporter.log_omitted(is_final=True)
+
+    assert [record.args[-1] for record in caplog.records] == [2, 8]
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_count_is_logged_when_a_retry_succeeds_or_the_server_stops(recovers, caplog):
+    async def behaviour(request, context):
+        if current_step().attempt == 1:
+            raise ConnectionError
+        return ReserveResponse()
+
+    summary = "in further calls that were not logged: 3"
+    async with serving(behaviour) as channel:
+        for _ in range(LINES_PER_MINUTE + 3):
+            await reserve(channel, as_step())
+        if recovers:
+            await reserve(channel, as_step(amends_attempt="2"))
+
+        assert (summary in caplog.text) == recovers
+    assert caplog.text.count(summary) == 1

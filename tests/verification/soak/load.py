@@ -12,8 +12,9 @@ from typing import NamedTuple
 from amends import AmendsError, SagaClient, SagaCompensated, embedded
 from tests.verification.soak.application import API_RATE, HOLDS, SALES, Order, pay, theatre
 
-THREADS = 16
-"""The default of `embedded` and `ParticipantServer`."""
+FIRST_THREADS = 12
+THREADS = 15
+"""Of the default 16 threads, one step gets `FIRST_THREADS`, and this many once its calls succeed."""
 DECLINED_EVERY = 25
 BOUND_S = 240
 """How much longer than its ideal a burst may take before its sagas count as unfinished."""
@@ -28,7 +29,8 @@ class Burst(NamedTuple):
 
     @property
     def ideal_s(self) -> float:
-        threaded_s = math.ceil(self.size / THREADS) * self.work_s
+        rounds = 1 + math.ceil((self.size - FIRST_THREADS) / THREADS)
+        threaded_s = rounds * self.work_s
         return {"sync": threaded_s, "async": self.work_s, "api": self.size / API_RATE}[self.kind]
 
 

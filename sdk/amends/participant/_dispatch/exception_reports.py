@@ -10,7 +10,8 @@ from __future__ import annotations
 import threading
 import time
 import traceback
-from dataclasses import dataclass, replace
+from collections import Counter
+from dataclasses import replace
 
 from google.protobuf.message import Message
 
@@ -25,17 +26,10 @@ TRACEBACK_INTERVAL_S = 3_600.0
 """A traceback is logged again after this long, because the log may have been rotated."""
 LINES_PER_MINUTE = 10
 """The most log records for one traceback. In an outage, every attempt of every waiting saga raises the same error."""
+SUMMARY_INTERVAL_S = 10.0
 
 DEV_INSTANCES: dict[str, str] = {}
 """By instance id, the participants of this process that are registered with a local `amends dev`."""
-
-
-@dataclass(slots=True)
-class _Repeats:
-    """How often one traceback has occurred in the minute that ends at `end_s`."""
-
-    end_s: float
-    count: int = 0
 
 
 class ExceptionReporter:
@@ -46,7 +40,10 @@ class ExceptionReporter:
         self.participant = participant
         self._details = exception_details_setting() if details is None else details
         self._logged: set[int] = set()
-        self._repeats: dict[int, _Repeats] = {}
+        self._counts = Counter[int]()  # in this minute
+        self._omitted = Counter[tuple[str, str]]()
+        self._minute_end_s = 0.0
+        self._next_summary_s = 0.0
         self._forget_s = 0.0
         self._lock = threading.Lock()
 
@@ -54,36 +51,46 @@ class ExceptionReporter:
         """Log an exception. A repeated traceback gets a single line, and frequent repeats are only counted."""
         name = type(error).__name__
         origin = hash((source, *_origin(error)))
+        self._begin_minute_if_due()
         with self._lock:
-            count, omitted_count = self._count(origin)
+            self._counts[origin] += 1
+            count = self._counts[origin]
             is_new = origin not in self._logged
             self._logged.add(origin)
+            if count > LINES_PER_MINUTE:
+                self._omitted[source, name] += 1
+                return
 
-        if omitted_count > 0:
-            wire.log.error("%s raised %s in further calls that were not logged: %d", source, name, omitted_count)
         if is_new:
             wire.log.error("%s raised %s%s", source, name, suffix, exc_info=error)
-        elif count <= LINES_PER_MINUTE:
+        else:
             note = ". Further repeats in this minute are only counted" if count == LINES_PER_MINUTE else ""
             wire.log.error("%s raised %s again%s: %.500r%s", source, name, suffix, exception_message(error), note)
 
-    def _count(self, origin: int) -> tuple[int, int]:
-        """Return a traceback's count in this minute and, if the minute is new, how many the last one omitted."""
+    def log_omitted(self, *, is_final: bool = False) -> None:
+        """Log how many repeats were only counted, unless that was done a moment ago and there is a later chance."""
         now_s = time.monotonic()
-        if now_s > self._forget_s:
-            self._logged = set()
-            # A count that has not been logged yet must stay.
-            self._repeats = {key: repeats for key, repeats in self._repeats.items() if repeats.count > LINES_PER_MINUTE}
-            self._forget_s = now_s + TRACEBACK_INTERVAL_S
+        with self._lock:
+            if not self._omitted or (now_s < self._next_summary_s and not is_final):
+                return
+            omitted = self._omitted
+            self._omitted = Counter()
+            self._next_summary_s = now_s + SUMMARY_INTERVAL_S
 
-        omitted_count = 0
-        repeats = self._repeats.setdefault(origin, _Repeats(end_s=now_s))
-        if now_s >= repeats.end_s:
-            omitted_count = max(0, repeats.count - LINES_PER_MINUTE)
-            repeats.count = 0
-            repeats.end_s = now_s + 60
-        repeats.count += 1
-        return repeats.count, omitted_count
+        for (source, name), count in omitted.items():
+            wire.log.error("%s raised %s in further calls that were not logged: %d", source, name, count)
+
+    def _begin_minute_if_due(self) -> None:
+        now_s = time.monotonic()
+        with self._lock:
+            if now_s < self._minute_end_s:
+                return
+            self._minute_end_s = now_s + 60
+            self._counts.clear()
+            if now_s > self._forget_s:
+                self._logged.clear()
+                self._forget_s = now_s + TRACEBACK_INTERVAL_S
+        self.log_omitted()
 
     def record(self, error: BaseException) -> None:
         """Add the exception to the call's server span, if there is one."""

@@ -9,7 +9,11 @@ A handler that waits for a saga stops counting against the threads, because that
 A method may hang on every thread that it gets. Unless it declares `concurrency`, it therefore starts a call only if as
 many threads stay free as it already holds, up to a quarter of the pool. Of 16 threads, a charge that hangs takes 12,
 its lookup 2 and its refund 1, which leaves one for the healthy methods. This limit has a name for each method, because
-the coordinator holds back all methods together that have named the same limit.
+the coordinator holds back all methods together that have named the same limit. The slots of a server's `capacity` are a
+second pool under the same rule.
+
+A method whose calls succeed at that limit is busy and does not hang. It leaves only one thread free, because a burst
+would otherwise take a third longer, and its last sagas might time out.
 """
 
 from __future__ import annotations
@@ -51,6 +55,8 @@ MAX_SAGA_WAITS = 1_000
 """Each handler that waits for a saga keeps a thread."""
 MAX_SPARE_THREADS = 8
 """A method leaves at most this many threads free, however large the pool is."""
+BUSY_S = 2.0
+"""A method counts as busy for this long after a success at its limit. The coordinator finds the new room by then."""
 
 
 class LimitReachedError(Exception):
@@ -70,7 +76,7 @@ class LimitReachedError(Exception):
 class _Usage:
     """The use of one limit. `running` includes the `saga_waits`, which only the limits on threads count.
 
-    `pool` is set for the threads of a method that must leave spare threads in that pool.
+    `pool` is set for a method's part of the threads or of the capacity, if it must leave spare room there.
     """
 
     limit: Limit
@@ -78,18 +84,22 @@ class _Usage:
     running: int = 0
     saga_waits: int = 0
     next_start_s: float = -math.inf
+    busy_until_s: float = -math.inf
 
     @property
     def active(self) -> int:
         return self.running - self.saga_waits
 
-    @property
-    def is_full(self) -> bool:
+    def is_full(self, now_s: float) -> bool:
+        most_spare = 1 if now_s < self.busy_until_s else MAX_SPARE_THREADS
+        return self.active >= self.limit.concurrency or self.lacks_spare_room(most_spare)
+
+    def lacks_spare_room(self, most_spare: int) -> bool:
         if self.pool is None:
-            return self.active >= self.limit.concurrency
+            return False
 
         pool_size = self.pool.limit.concurrency
-        spare_count = min(self.active, pool_size // 4, MAX_SPARE_THREADS)
+        spare_count = min(self.active, pool_size // 4, most_spare)
         return spare_count > 0 and self.pool.active + spare_count >= pool_size
 
 
@@ -108,6 +118,12 @@ class Permit:
     def usages(self) -> tuple[_Usage, ...]:
         return self.declared + self.threads
 
+    def record_success(self) -> None:
+        """Let the method use more of its pool, if it needs that. Call this before the release."""
+        for usage in self.usages:
+            if usage.lacks_spare_room(MAX_SPARE_THREADS):
+                usage.busy_until_s = _now_s(self) + BUSY_S
+
 
 class Limiter:
     """The limits of one server. `threads` is None for a sync server, which has its own pool and no event loop."""
@@ -125,11 +141,7 @@ class Limiter:
         loop = None if self._pool is None else asyncio.get_running_loop()
         threads: tuple[_Usage, ...] = ()
         if self._pool and method.sync:
-            own_threads = self._usage(Limit(f"threads of {method.name}"))
-            has_concurrency = any(limit.concurrency < math.inf for limit in method.limits)
-            own_threads.pool = None if has_concurrency else self._pool
-            # The method's limit comes first, so that a method that hangs names it even while the pool is full.
-            threads = (own_threads, self._pool)
+            threads = self._pool_usages(self._pool, method)
 
         is_action = step is None or step.direction is Direction.ACTION
         declared = tuple(map(self._usage, method.limits))
@@ -145,10 +157,27 @@ class Limiter:
             await self._wait(permit, key, wait_s)
 
         if not permit.is_held and (reached := self._take(permit)) is not None:
-            rate = None if reached.is_full or reached.limit.rate == math.inf else reached.limit.rate / RATE_MARGIN
-            delay_s = max(0.0, reached.next_start_s - _now_s(permit))
+            now_s = _now_s(permit)
+            is_rate = reached.limit.rate < math.inf and not reached.is_full(now_s)
+            rate = reached.limit.rate / RATE_MARGIN if is_rate else None
+            delay_s = max(0.0, reached.next_start_s - now_s)
             raise LimitReachedError(reached.limit.name, delay_s, rate)
         return permit
+
+    def acquire_capacity(self, method: ServedMethod, capacity: int) -> Permit:
+        """Like `acquire`, for a slot of the server's capacity. It never waits, because a waiting call uses a slot."""
+        pool = self._usage(Limit("capacity", concurrency=capacity))
+        permit = Permit(self._pool_usages(pool, method), threads=(), rank=(True, 0), loop=None)
+        if (reached := self._take(permit)) is not None:
+            raise LimitReachedError(reached.limit.name, delay_s=0.0, rate=None)
+        return permit
+
+    def _pool_usages(self, pool: _Usage, method: ServedMethod) -> tuple[_Usage, _Usage]:
+        """The method's limit comes first, so that a method that hangs names it even while the pool is full."""
+        own = self._usage(Limit(f"{pool.limit.name} of {method.name}"))
+        has_concurrency = any(limit.concurrency < math.inf for limit in method.limits)
+        own.pool = None if has_concurrency else pool
+        return own, pool
 
     def release(self, permit: Permit) -> None:
         with self._lock:
@@ -189,10 +218,10 @@ class Limiter:
 
     def _take(self, permit: Permit) -> _Usage | None:
         """Count the call in all its limits, or return one that it has reached."""
-        now_s = _now_s(permit)
         with self._lock:
+            now_s = _now_s(permit)
             for usage in permit.usages:
-                if usage.is_full or usage.next_start_s > now_s + 1e-6:  # a timer may fire that early
+                if usage.is_full(now_s) or usage.next_start_s > now_s + 1e-6:  # a timer may fire that early
                     return usage
             for usage in permit.usages:
                 is_crowded = usage.saga_waits >= MANY_SAGA_WAITS and usage is not self._pool
@@ -227,7 +256,7 @@ class Limiter:
             permit = next(iter(first_queue))
             if (reached := self._take(permit)) is None:
                 first_queue.pop(permit).set_result(None)
-            elif not reached.is_full:
+            elif not reached.is_full(_now_s(permit)):
                 wake_s = min(wake_s, reached.next_start_s)
             if reached is not None or not first_queue:
                 del queues[0]

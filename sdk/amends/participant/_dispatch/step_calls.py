@@ -53,7 +53,7 @@ from amends.participant._dispatch.concurrency import (
 from amends.participant._dispatch.exception_reports import ExceptionReporter
 from amends.participant._dispatch.handler_contexts import BufferedContext
 from amends.participant._dispatch.late_results import LateResults
-from amends.participant._dispatch.limiter import Limiter, LimitReachedError
+from amends.participant._dispatch.limiter import Limiter, LimitReachedError, Permit
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
@@ -85,7 +85,7 @@ _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
 _MISTAKEN_FOR_REJECTIONS = ("ABORTED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")
 """Existing services refuse requests with these codes, but the coordinator retries them."""
 
-_Run: TypeAlias = Callable[[Call, StepContext], Awaitable[Verdict]]
+_Run: TypeAlias = Callable[[Call, StepContext | None], Awaitable[Verdict]]
 
 
 class MalformedStepError(Exception):
@@ -135,12 +135,17 @@ class StepCalls:
     async def answer(self, call: Call) -> Verdict:
         """Run a call and return what to send."""
         self._in_flight.begin()
+        slot = None
         try:
             step = self._step(call)
             method = call.method
-            run = self._run_within_limits if method.sync or method.limits else self._run_timed
+            run: _Run = self._run_within_limits if method.sync or method.limits else self._run_timed
             if step is None:
                 return await run(call, None)
+
+            if self._capacity:  # A retry uses a slot even while it waits for its earlier attempt, which may hang.
+                slot = self._limiter.acquire_capacity(method, self._capacity)
+                run = partial(_run_in_slot, slot, run)
 
             while (other := self._keys.begin(step, method.name, call.request.sent)) is not None:
                 if method.sync:
@@ -157,15 +162,11 @@ class StepCalls:
                     self._guarded_methods.add(method.name)
         except LimitReachedError as reached:
             return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
-        except MalformedStepError as error:
-            log.warning("a call of %s was refused: %s", call.method.name, error)
-            return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))
-        except KeyInUseError as error:
-            # Of a slow handler, the coordinator reports the retries and `_warn_of_timeout` the cause.
-            level = logging.DEBUG if isinstance(error, StillRunningError) else logging.WARNING
-            log.log(level, "a call of %s was refused: %s", call.method.name, error)
-            return wire.aborted(str(error))
+        except (MalformedStepError, KeyInUseError) as error:
+            return _refuse(call, error)
         finally:
+            if slot is not None:
+                self._limiter.release(slot)
             self._in_flight.end()
 
     def _skipped_its_guard(self, call: Call, step: StepContext) -> bool:
@@ -204,6 +205,7 @@ class StepCalls:
 
         if not isinstance(verdict, Answer):
             return verdict
+        self.exceptions.log_omitted()  # An outage may have ended, so no further exception would report its count.
         if verdict.is_of_action and WRAP_RESPONSE in call.metadata:
             # The body must say that nothing ran. If only a trailer did, its loss would make this OK mean "undone".
             return Answer(RecoveredResponse(action_response=verdict.response).SerializeToString())
@@ -215,7 +217,7 @@ class StepCalls:
         permit = await self._limiter.acquire(call.method, step)
         around_saga_wait.set(partial(self._limiter.saga_wait, permit))  # It does nothing after the release.
         try:
-            return await call.executor.run(self._run_timed(call, step))
+            return _record_verdict(permit, await call.executor.run(self._run_timed(call, step)))
         finally:
             self._limiter.release(permit)
 
@@ -336,6 +338,25 @@ def _watch_writes(method: ServedMethod, step: StepContext) -> bool:
     counts_writes = not method.ignore_database_writes
     step.state.counts_database_writes = counts_writes
     return counts_writes
+
+
+def _refuse(call: Call, error: MalformedStepError | KeyInUseError) -> wire.Refusal:
+    # Of a slow handler, the coordinator reports the retries and `_warn_of_timeout` the cause.
+    level = logging.DEBUG if isinstance(error, StillRunningError) else logging.WARNING
+    log.log(level, "a call of %s was refused: %s", call.method.name, error)
+    if isinstance(error, KeyInUseError):
+        return wire.aborted(str(error))
+    return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))
+
+
+async def _run_in_slot(slot: Permit, run: _Run, call: Call, step: StepContext | None) -> Verdict:
+    return _record_verdict(slot, await run(call, step))
+
+
+def _record_verdict(permit: Permit, verdict: Verdict) -> Verdict:
+    if isinstance(verdict, Answer):
+        permit.record_success()
+    return verdict
 
 
 def _warn_of_late_success(call: Call, step: StepContext) -> None:
