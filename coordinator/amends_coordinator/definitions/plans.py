@@ -49,6 +49,7 @@ from amends_coordinator.definitions.validation.durations import (
     CALL_TIMEOUT_US,
     LONG_BUDGET,
     REFUSAL_COUNT,
+    has_default_initial_delay,
     has_default_limits,
     has_default_total,
 )
@@ -270,6 +271,7 @@ def _call_plan(
             maximum_attempts=call.retry.maximum_attempts,
             maximum_requested_delay_us=call.retry.maximum_requested_delay.ToMicroseconds(),
             has_default_limits=has_default_limits(call.retry),
+            has_default_initial_delay=has_default_initial_delay(call.retry),
             minimum_attempts=MINIMUM_ATTEMPTS if has_default_total(call, step) else 0,
         ),
         needs_response=needs_response,

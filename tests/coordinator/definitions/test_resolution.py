@@ -31,6 +31,7 @@ QUICK = RetryPlan(
     maximum_refusals=10,
     maximum_requested_delay_us=3_600_000_000,
     has_default_limits=True,
+    has_default_initial_delay=True,
     minimum_attempts=3,
 )
 PATIENT = RetryPlan(
@@ -40,6 +41,7 @@ PATIENT = RetryPlan(
     maximum_refusals=10,
     maximum_requested_delay_us=3_600_000_000,
     has_default_limits=True,
+    has_default_initial_delay=True,
     minimum_attempts=3,
 )
 

@@ -137,6 +137,12 @@ def has_default_limits(policy: pb.RetryPolicy) -> bool:
     return is_default and policy.maximum_requested_delay.ToMicroseconds() == HOUR_US
 
 
+def has_default_initial_delay(policy: pb.RetryPolicy) -> bool:
+    """Whether a filled policy has the `initial_delay` of the budget whose `maximum_delay` it has."""
+    budget = LONG_BUDGET if policy.maximum_delay.ToMicroseconds() == LONG_BUDGET.maximum_delay_us else SHORT_BUDGET
+    return policy.initial_delay.ToMicroseconds() == budget.initial_delay_us
+
+
 def has_default_total(call: pb.Call, step: pb.Step) -> bool:
     """Whether a filled call's `total_timeout` is a default. A stored definition tells that only by the value."""
     policy = call.retry

@@ -149,8 +149,9 @@ class Graph:
             contexts = [moment(time) for time in answer_times(intent, self.scenario)]
             if self.scenario.clock_faults:
                 contexts.append(moment(LONG_US, interrupted=True))
+            failing_count = 1_000 if self.scenario.long_delays else 0
             for at in contexts:
-                context = replace(at, barrier_changed=barrier_changed)
+                context = replace(at, barrier_changed=barrier_changed, failing_count=failing_count)
                 event = AttemptEnded(context, intent.step, intent.direction, intent.attempt, answer)
                 edges.extend(self._decided(saga, event, describe(event)))
             found = self._answers[key] = tuple(edges)

@@ -270,6 +270,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         maximum_refusals=scenario.refusals,
         maximum_attempts=scenario.attempts,
         minimum_attempts=scenario.minimum_attempts,
+        has_default_initial_delay=True,
         maximum_requested_delay_us=4 * TICK_US if scenario.long_delays else 0,
     )
     window_us = WINDOW_US if scenario.window else 0
