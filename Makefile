@@ -231,6 +231,10 @@ bench-limits: $(VENV)/.ready ## Run every limit at a tenth, in full and past it,
 bench-waits: $(VENV)/.ready ## Measure 100,000 sleeping saga functions, and loops with 100 and 1,000 waits
 	@$(RUN)/python -m benchmarks.bench_waits $(ARGS)
 
+.PHONY: bench-outage
+bench-outage: $(VENV)/.ready ## Measure sagas whose vendor is down, and an unrelated saga (12 minutes; ARGS="--cases hang 3000")
+	@$(RUN)/python -m benchmarks.bench_outage $(ARGS)
+
 .PHONY: bench-matrix
 bench-matrix: $(VENV)/.ready ## Measure the CPU time of a fault matrix sample, of one case and of a rehearsed outage
 	@$(RUN)/python -m benchmarks.bench_matrix $(ARGS)

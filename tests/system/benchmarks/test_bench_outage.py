@@ -1,0 +1,20 @@
+"""Smoke test of the outage benchmark."""
+
+import pytest
+
+from benchmarks.bench_outage import CASES, measure
+from benchmarks.testbed import has_postgres
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(("name", "declared"), [("hang", False), ("1000", True), ("postgresql", False)])
+def test_orders_reach_the_vendor_and_another_saga_is_timed(name, declared):
+    case = CASES[name]._replace(orders=5, settle_s=2, measure_s=1)
+    if case.is_cluster and not has_postgres():
+        pytest.skip("PostgreSQL is not installed")
+
+    figures = measure(case, declared=declared)
+
+    assert figures["orders_reached"] == 5
+    assert figures["outage_ms"] > 0
