@@ -9,8 +9,9 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from amends._operator.diagnosis import assumptions
 from amends._operator.filters import as_filter
-from amends._operator.functions import function_notes
+from amends._operator.functions import function_notes, late_abort
 from amends._operator.labels import (
     awaits_locks,
     ignored_label,
@@ -19,10 +20,13 @@ from amends._operator.labels import (
     letter_advice,
     letter_cause,
     role_of,
+    state_note,
+    step_label,
     unheld_label,
     waiters_label,
 )
-from amends._operator.payloads import UNPRINTABLE
+from amends._operator.payloads import UNPRINTABLE, row_id
+from amends._operator.python_text import one_line
 from amends._operator.summary import has_failed, letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
 from amends._shared.repair import pivot_advice
@@ -65,6 +69,7 @@ def environment() -> Environment:
 
     filters: dict[str, Any] = {
         "as_filter": as_filter,
+        "assumptions": assumptions,
         "awaits_locks": awaits_locks,
         "cut_middle": cut_middle,
         "duration": duration,
@@ -75,16 +80,21 @@ def environment() -> Environment:
         "intent_state": intent_state,
         "is_launch": is_launch,
         "label": label,
+        "late_abort": late_abort,
         "letter_advice": letter_advice,
         "letter_cause": letter_cause,
         "letter_examples": letter_examples,
         "number": "{:,}".format,
+        "one_line": one_line,
         "pivot_advice": pivot_advice,
         "pretty": pretty,
         "printable": escape,
         "relative": relative,
         "role_of": role_of,
+        "row_id": row_id,
         "some_of": some_of,
+        "state_note": state_note,
+        "step_label": step_label,
         "time_since": time_since,
         "unheld_label": unheld_label,
         "waiters_label": waiters_label,

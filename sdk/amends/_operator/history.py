@@ -11,15 +11,16 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from amends._operator.labels import attempt_has_failed, is_launch, is_wait
+from amends._operator.labels import attempt_has_failed, is_launch, is_wait, role_of
 from amends._shared.formats import micros
 from amends._shared.saga_functions import is_queued_step
-from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
+from amends.v1.saga_pb2 import DIRECTION_ACTION, OUTCOME_NOT_SENT, Intent, Saga
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
 BRIEF_QUEUEING_US = 1_000_000
+_ENDED = (Intent.STATE_SUCCEEDED, Intent.STATE_TIMED_OUT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +31,17 @@ class Milestone:
 
 
 def history(saga: Saga, expanded: Container[str]) -> list[Intent | Milestone]:
-    """Return a function's rows. Healthy launches and briefly queued signals are left out, unless they are expanded."""
+    """Return a function's rows.
+
+    Unless they are expanded, it leaves out the runs that did not fail, the signals that were queued only briefly, and
+    the waits that ended because their `receive` got another signal.
+    """
     rows: list[Intent | Milestone] = []
     for _, row in sorted([*_milestones(saga), *_intents(saga, expanded)], key=itemgetter(0)):
         previous = rows[-1] if rows else None
         if isinstance(row, Intent) and isinstance(previous, Intent) and _are_failed_runs(previous, row):
             previous.MergeFrom(row)  # It appends the attempts, so the failures of one bad deployment share a row.
-        else:
+        elif row != previous:
             rows.append(row)
     return rows
 
@@ -53,6 +58,8 @@ def _milestones(saga: Saga) -> Iterator[tuple[float, Milestone]]:
 
 
 def _intents(saga: Saga, expanded: Container[str]) -> Iterator[tuple[float, Intent | Milestone]]:
+    losing = _losing_waits(saga)
+
     # Nodes' clocks differ, so a later intent may have an earlier time. It must still follow the others.
     begin = 0
     for intent in saga.intents:
@@ -65,10 +72,19 @@ def _intents(saga: Saga, expanded: Container[str]) -> Iterator[tuple[float, Inte
             condition = f", if {intent.step} succeeds" if saga.pivot_open else f": {intent.step}"
             yield begin, Milestone(f"point of no return{condition}")
 
+        if intent.step not in expanded and (intent.step in losing or _was_taken_at_once(intent)):
+            continue
         if is_wait(intent):
             yield math.inf if intent.state == Intent.STATE_WAITING else max(begin, micros(intent.update_time)), intent
-        elif intent.step in expanded or not _was_taken_at_once(intent):
+        else:
             yield begin, intent
+
+
+def _losing_waits(saga: Saga) -> set[str]:
+    """A `receive` opens a wait for each of its signals in one write. The first that ends drops the others."""
+    waits = [intent for intent in saga.intents if role_of(intent) == "signal"]
+    ended = {micros(wait.create_time) for wait in waits if wait.state in _ENDED}
+    return {wait.step for wait in waits if wait.state == Intent.STATE_DROPPED and micros(wait.create_time) in ended}
 
 
 def _was_taken_at_once(intent: Intent) -> bool:
@@ -77,12 +93,14 @@ def _was_taken_at_once(intent: Intent) -> bool:
     return is_taken and micros(intent.update_time) - micros(intent.create_time) < BRIEF_QUEUEING_US
 
 
-def _runs(launch: Intent, *, shows_healthy: bool) -> Iterator[tuple[float, Intent]]:
+def _runs(launch: Intent, *, shows_healthy: bool) -> Iterator[tuple[float, Intent | Milestone]]:
     """Yield a row for each attempt, and one for the launch itself if it is blocked or was resolved."""
     failed = [attempt for attempt in launch.attempts if attempt_has_failed(attempt)]
     for attempt in launch.attempts:
         run = Intent(step=launch.step, direction=launch.direction, method=launch.method, attempts=[attempt])
-        if attempt in failed:
+        if attempt.outcome == OUTCOME_NOT_SENT:
+            yield micros(attempt.start_time), Milestone("the function waits for a worker")
+        elif attempt in failed:
             run.state = Intent.STATE_FAILED
             run.last_error = launch.last_error if attempt == failed[-1] else ""
             run.update_time.CopyFrom(attempt.end_time)

@@ -1,5 +1,6 @@
 """Words for intents, locks and dead letters, so that the CLI, the console and the timeline agree."""
 
+from amends._operator.diagnosis import attempt_text
 from amends._shared.formats import duration, enum_word
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
 from amends._shared.saga_functions import FUNCTION_SILENT, LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
@@ -8,6 +9,7 @@ from amends.v1.saga_pb2 import (
     OUTCOME_REJECTED,
     OUTCOME_REJECTED_SEALED,
     OUTCOME_SUCCEEDED,
+    OUTCOME_WIRING_FAULT,
     Attempt,
     DeadLetter,
     Direction,
@@ -25,13 +27,15 @@ LAUNCH_ADVICE = (
 )
 
 _REJECTIONS = (OUTCOME_REJECTED, OUTCOME_REJECTED_SEALED)
-_RUN_OUTCOMES = {"": "launched", FUNCTION_SILENT: "run went silent"}
+_RUN_OUTCOMES = {"": "started", FUNCTION_SILENT: "worker stopped responding"}
+_OUTCOMES = {OUTCOME_REJECTED_SEALED: "rejected", OUTCOME_WIRING_FAULT: "configuration error"}
 _STATE_NOTES = {
     ("sleep", Intent.STATE_SUCCEEDED): "slept",
     ("signal", Intent.STATE_SUCCEEDED): "received",
-    ("signal", Intent.STATE_DROPPED): "dropped without a signal",
-    ("early signal", Intent.STATE_SUCCEEDED): "queued, and taken later",
-    ("early signal", Intent.STATE_DROPPED): "never taken",
+    ("signal", Intent.STATE_DROPPED): "stopped waiting",
+    ("queued signal", Intent.STATE_QUEUED): "not used yet",
+    ("queued signal", Intent.STATE_SUCCEEDED): "used later",
+    ("queued signal", Intent.STATE_DROPPED): "never used",
     ("reply", Intent.STATE_SUCCEEDED): "sent",
 }
 
@@ -60,7 +64,26 @@ def outcome_label(intent: Intent, attempt: Attempt) -> str:
         return "cancelled"
     if is_launch(intent) and attempt.outcome == OUTCOME_SUCCEEDED:
         return _RUN_OUTCOMES.get(attempt.error_reason, "run failed")
+    if attempt.outcome in _OUTCOMES:
+        return _OUTCOMES[attempt.outcome]
     return enum_word(Outcome.DESCRIPTOR, attempt.outcome).lower().replace("_", " ") if attempt.outcome else ""
+
+
+def attempt_label(intent: Intent, attempt: Attempt) -> str:
+    """Say what happened to an attempt, such as "timed out". Return "" if it has not ended."""
+    return attempt_text(intent, attempt) or outcome_label(intent, attempt)
+
+
+def step_label(step: str) -> str:
+    """Return a step's name, or plain words for a step that amends has added to a saga function."""
+    if step == LAUNCH_STEP:
+        return "(function)"
+    if ".." in step:  # This is the range of a fold, which `--step` takes as it is.
+        return step
+    if is_queued_step(step):
+        return signal_of(step)
+    question, _, number = step.rpartition(REPLY_INFIX)
+    return f"reply to {question}" if question and number.isdecimal() else step
 
 
 def is_sleep(intent: Intent) -> bool:
@@ -104,16 +127,18 @@ def _failed_state(intent: Intent) -> str:
 def role_of(intent: Intent) -> str:
     """Return what an intent is, such as "sleep" or "compensation"."""
     if is_launch(intent):
-        return "launch"
+        return "run"
     if is_sleep(intent):
         return "sleep"
     if signal_of(intent.step):
-        return "early signal" if is_queued_step(intent.step) else "signal"
+        return "queued signal" if is_queued_step(intent.step) else "signal"
     return "reply" if is_reply(intent) else enum_word(Direction.DESCRIPTOR, intent.direction).lower()
 
 
 def state_note(intent: Intent) -> str:
     """Return an intent's state in lower case, in words that suit its role."""
+    if intent.state == Intent.STATE_PARKED:
+        return "needs an operator"
     note = _STATE_NOTES.get((role_of(intent), intent.state))
     return note or intent_state(intent).lower().replace("_", " ")
 
@@ -143,11 +168,9 @@ def work_label(intent: Intent) -> str:
         return f"{intent.method}  child {intent.child_saga_id}"
     if is_sleep(intent):
         return f"(a sleep of {duration(intent.sleep_duration.ToMicroseconds())})"
-    if signal := signal_of(intent.step):
-        return f"({'an early' if is_queued_step(intent.step) else 'a wait for the'} signal {signal})"
-    if is_reply(intent):
-        return f"(the answer to a question {intent.step.rpartition(REPLY_INFIX)[0]})"
-    return intent.method
+    if role_of(intent) == "signal":
+        return f"(a wait for the signal {signal_of(intent.step)})"
+    return "" if is_reply(intent) else intent.method
 
 
 def awaits_locks(saga: Saga) -> bool:

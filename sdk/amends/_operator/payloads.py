@@ -26,14 +26,18 @@ from google.protobuf.wrappers_pb2 import BytesValue
 from amends._client.transport import Transport
 from amends._operator.class_json import mark_nulls, natural_json, proto_json
 from amends._operator.errors import CommandError
+from amends._operator.functions import Details
 from amends._operator.json_input import fill_message, load_json, parse_json
 from amends._operator.labels import is_launch, is_reply
+from amends._operator.python_text import field_texts, one_line, python_text
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
 from amends._shared.payloads.rules import BOX, BOX_KEY, is_repeated, payload_form
 from amends._shared.saga_functions import signal_of
 from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError
+from amends.v1.operator_service_pb2 import AuditEntry, ListAuditEntriesRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Intent, Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
@@ -42,6 +46,10 @@ UNPRINTABLE = re.compile(r"[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u20
 """Control and text-direction characters that JSON allows unescaped and terminals act on."""
 REGISTER_AGAIN = "Register the definition again."
 SHOWN_SIGNAL_BYTES = 4_096
+_UNDECODABLE = (TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error)
+
+Texts = dict[str, dict[str, str]]
+"""The texts of payloads, by `row_id` and then by a name such as "request". The saga's own have the id ""."""
 
 
 def step_definitions(saga: Saga) -> dict[str, tuple[str, str]]:
@@ -196,13 +204,29 @@ class SagaEncoder:
     async def encode(self, saga: Saga, *, indent: int | None = None) -> str:
         return dump_json(await self.to_dict(saga), indent=indent)
 
-    async def function_input(self, saga: Saga) -> str:
-        """Return a saga function's input as one line of JSON, or "" for any other saga."""
-        if not (saga.function and saga.HasField("input")):
-            return ""
-        fields = payload_json(saga.input, await self._pool(saga.definition_name, saga.definition_version))
-        fields.pop("@type", None)
-        return dump_json(fields, indent=None)
+    async def texts(self, saga: Saga, rows: Sequence[Intent | DeadLetter], max_bytes: int = sys.maxsize) -> Texts:
+        """Format the payloads of a saga and of some of its rows for people. A larger payload shows only its size."""
+        pool = await self._pool(saga.definition_name, saga.definition_version)
+        definitions = step_definitions(saga)
+        shown = [row.step for row in rows if row.step in definitions]
+        pools = {key: await self._pool(*key) for key in dict.fromkeys(definitions[step] for step in shown)}
+        step_pools = {step: pools[definitions[step]] for step in shown}
+        others = [pool, *pools.values()]
+
+        texts = {"": _payload_texts(saga, pool, others, max_bytes)}
+        for row in rows:
+            texts[row_id(row)] = _payload_texts(row, step_pools.get(row.step, pool), others, max_bytes)
+        return texts
+
+    async def details(self, saga: Saga) -> Details:
+        """Read a saga's signals, and its audit entries if they can matter and the caller may list them."""
+        audit: Sequence[AuditEntry] = ()
+        if saga.function or saga.point_of_no_return_passed:
+            list_entries = OperatorServiceStub(self._api.channel).ListAuditEntries
+            with suppress(CoordinatorError):
+                page = await self._api.call(list_entries, ListAuditEntriesRequest(saga_id=saga.saga_id))
+                audit = page.audit_entries
+        return Details(await self.signal_values(saga), audit)
 
     async def signal_values(self, saga: Saga) -> dict[str, Json]:
         """Return the small signals and replies of a saga function, by step. A signal without a value is left out."""
@@ -210,12 +234,11 @@ class SagaEncoder:
         for intent in saga.intents if saga.function else ():
             is_message = signal_of(intent.step) or is_reply(intent)
             if is_message and intent.HasField("response") and len(intent.response.value) <= SHOWN_SIGNAL_BYTES:
-                fields = payload_json(intent.response, await self._pool(*_definition_of(saga, intent)))
-                fields.pop("@type", None)
+                pool = await self._pool(*_definition_of(saga, intent))
                 if is_reply(intent):
-                    values[intent.step] = fields
-                elif fields:
-                    values[intent.step] = fields[BOX_KEY] if fields.keys() == {BOX_KEY} else fields
+                    values[intent.step] = _reply_fields(intent.response, pool)
+                elif text := payload_text(intent.response, pool):
+                    values[intent.step] = one_line(text)
         return values
 
     async def to_dict(self, saga: Saga) -> dict[str, Json]:
@@ -257,6 +280,57 @@ class SagaEncoder:
         return self._pools.get((name, version)) or DescriptorPool()
 
 
+def row_id(row: Intent | DeadLetter) -> str:
+    return f"{row.step}-{row.direction}" if isinstance(row, Intent) else row.dead_letter_id
+
+
+def _payload_texts(
+    row: Message, pool: DescriptorPool, others: Sequence[DescriptorPool], max_bytes: int
+) -> dict[str, str]:
+    texts: dict[str, str] = {}
+    for field, value in row.ListFields():
+        if not isinstance(value, Any):
+            continue
+        if len(value.value) > max_bytes:
+            texts[field.name] = f"({len(value.value):,} bytes)"
+        elif text := payload_text(value, pool, others, as_arguments=field.name not in ("response", "output")):
+            texts[field.name] = text
+    return texts
+
+
+def payload_text(
+    payload: Any, pool: DescriptorPool, others: Sequence[DescriptorPool] = (), *, as_arguments: bool = False
+) -> str:
+    """Format the payload of a Python class as Python, and any other as JSON. Return "" if it has no content."""
+    text = None
+    with suppress(*_UNDECODABLE):
+        message = _unpacked(payload, pool)
+        if payload_form(message.DESCRIPTOR):
+            text = python_text(message, as_arguments=as_arguments)
+
+    if text is None:
+        fields = payload_json(payload, pool, others)
+        if "base64" not in fields:
+            fields.pop("@type", None)
+        text = json.dumps(fields, indent=2, ensure_ascii=False) if fields else ""
+    return UNPRINTABLE.sub(lambda match: json.dumps(match[0])[1:-1], text)
+
+
+def _reply_fields(payload: Any, pool: DescriptorPool) -> Json:
+    fields = payload_json(payload, pool)
+    fields.pop("value", None)
+    with suppress(*_UNDECODABLE):
+        fields["value"] = one_line(field_texts(_unpacked(payload, pool))["value"])
+    return fields
+
+
+def _unpacked(payload: Any, pool: DescriptorPool) -> Json:
+    kind = pool.FindMessageTypeByName(payload.TypeName())
+    message = GetMessageClass(kind).FromString(payload.value)
+    attach(message, table_in_any(payload))
+    return message
+
+
 def _pop_payloads(
     message: Message, fields: tuple[str, ...], pool: DescriptorPool, others: Sequence[DescriptorPool]
 ) -> dict[str, Json]:
@@ -278,7 +352,7 @@ def payload_json(payload: Any, pool: DescriptorPool, others: Sequence[Descriptor
     """
     # The coordinator wraps an unparsable payload in BytesValue, a type that the definition may not carry.
     types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
-    with suppress(TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error):
+    with suppress(*_UNDECODABLE):
         kind = types.FindMessageTypeByName(payload.TypeName())
         try:
             shown = json_format.MessageToDict(payload, descriptor_pool=types)
@@ -287,9 +361,7 @@ def payload_json(payload: Any, pool: DescriptorPool, others: Sequence[Descriptor
             shown = {"@type": payload.type_url} | _nested_json(content, [types, *others])
         if not payload_form(kind):
             return shown
-        message = GetMessageClass(kind).FromString(payload.value)
-        attach(message, table_in_any(payload))
-        natural = natural_json(shown, message)
+        natural = natural_json(shown, _unpacked(payload, types))
         # A plain result is an object with its type too, as every other payload is.
         return {"@type": payload.type_url, BOX_KEY: natural} if payload_form(kind) == BOX else natural
     return {"@type": payload.type_url, "base64": base64.b64encode(payload.value).decode("ascii")}

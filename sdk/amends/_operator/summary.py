@@ -19,14 +19,14 @@ from fnmatch import fnmatchcase
 from functools import partial
 from hashlib import blake2b
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
-from amends._operator.functions import SignalNote, signal_notes
+from amends._operator.functions import Details, SignalNote, signal_notes
 from amends._operator.history import Milestone, history
-from amends._operator.labels import awaits_child, intent_state, letter_cause, role_of, state_note
+from amends._operator.labels import awaits_child, intent_state, is_reply, letter_cause, role_of, state_note, step_label
 from amends._shared.formats import some_of
 from amends._shared.inputs import clean
-from amends._shared.saga_functions import signal_of
+from amends._shared.saga_functions import is_queued_step, signal_of
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 
 if TYPE_CHECKING:
@@ -66,8 +66,9 @@ class Fold:
     @property
     def name(self) -> str:
         """A pattern such as "line.*" for the items of a fan-out, or else the first and the last step."""
-        first = self.intents[0].step
-        last = self.intents[-1].step
+        named = [intent for intent in self.intents if not (is_reply(intent) or is_queued_step(intent.step))]
+        first = (named or self.intents)[0].step
+        last = (named or self.intents)[-1].step
         return f"{first.partition('.')[0]}.*" if "." in first else f"{first}..{last}"
 
     @property
@@ -128,19 +129,16 @@ class Summary:
         return [row for row in self.rows if isinstance(row, Fold)]
 
 
-def summarize(saga: Saga, expand: Sequence[str] = (), values: Mapping[str, Any] | None = None) -> Summary:
-    """Summarize a saga. The steps that match a pattern in `expand` are shown in full; "*" matches all.
-
-    `values` is the result of `SagaEncoder.signal_values`.
-    """
+def summarize(saga: Saga, expand: Sequence[str] = (), details: Details | None = None) -> Summary:
+    """Summarize a saga. The steps that match a pattern in `expand` are shown in full; "*" matches all."""
     expanded = selected_steps(saga, expand)
-    signals = signal_notes(saga, values or {})
+    signals = signal_notes(saga, details or Details())
     rows: Sequence[Row]
     fold: Callable[..., Sequence[Row]]
     if saga.function:
         rows = history(saga, expanded)
-        refusals = (step for step, note in signals.items() if note.is_refused)
-        fold = partial(_folded_loops, rows, expanded.union(refusals))
+        marked = (step for step, note in signals.items() if note.mark)
+        fold = partial(_folded_loops, rows, expanded.union(marked))
     else:
         rows = list(saga.intents)
         fold = partial(_folded, saga, expanded)
@@ -207,8 +205,9 @@ def may_select(definition: SagaDefinition, pattern: str) -> bool:
 
 
 def _matches(step: str, patterns: Iterable[str]) -> bool:
-    """Return whether a shell-style pattern matches the step, or the fan-out that it is an item of."""
-    return any(fnmatchcase(step, pattern) or step.partition(".")[0] == pattern for pattern in patterns)
+    """Return whether a shell-style pattern matches the step, or names its fan-out or its label."""
+    names = (step.partition(".")[0], step_label(step))
+    return any(fnmatchcase(step, pattern) or pattern in names for pattern in patterns)
 
 
 def has_failed(intent: Intent) -> bool:

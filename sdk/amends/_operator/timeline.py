@@ -16,6 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from amends._operator.history import Milestone
 from amends._operator.labels import (
     attempt_has_failed,
+    attempt_label,
     due_label,
     intent_state,
     is_cancelled,
@@ -24,7 +25,6 @@ from amends._operator.labels import (
     is_sleep,
     is_wait,
     letter_cause,
-    outcome_label,
     run_error,
     state_note,
 )
@@ -244,10 +244,15 @@ def _attempt_lane(intent: Intent, before: Attempt | None, attempt: Attempt, end:
         number=f"#{attempt.number}",
         spans=tuple(spans),
         duration_us=call.end - call.begin,
-        note=outcome_label(intent, attempt) or "running",
-        cause=(attempt.error_reason or attempt.status_code) if attempt_has_failed(attempt) else "",
+        note=attempt_label(intent, attempt) or "running",
+        cause=_cause(attempt) if attempt_has_failed(attempt) else "",
         mark=call.mark,
     )
+
+
+def _cause(attempt: Attempt) -> str:
+    code = attempt.error_reason or attempt.status_code
+    return "" if code == "UNKNOWN" else code  # That status only says that the handler raised.
 
 
 def _call(intent: Intent, attempt: Attempt, end: int) -> Span:
@@ -278,7 +283,7 @@ def _collapsed_lane(
         number=f"#{first}-{first + count - 1}",
         spans=(Span(Kind.WAIT, begin, max(begin, finish)), *calls),
         duration_us=max(0, finish - begin),
-        note=f"{count} {'launches' if is_launch(intent) else 'attempts'}",
+        note=f"{count} {'runs' if is_launch(intent) else 'attempts'}",
         hides_attempts=bool(attempts),
     )
 

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from amends._operator.functions import Details
 from amends._operator.history import Milestone
 from amends._operator.labels import intent_state
 from amends._operator.summary import MAX_ROWS, Fold, has_failed, summarize
@@ -78,6 +79,13 @@ def test_failed_runs_share_a_row_at_the_time_of_their_failure():
     assert len(saga.intents[0].attempts) == 3
 
 
+def test_a_launch_before_its_worker_has_registered_is_no_failure():
+    not_sent = [Attempt(number=number, outcome=saga_pb2.OUTCOME_NOT_SENT, end_time={}) for number in (1, 2)]
+    launch = call("amends_run", Intent.STATE_WAITING, attempts=[*not_sent, run(3)], last_error="no participant")
+
+    assert names(summarize(function([launch, call("first")]))) == ["the function waits for a worker", "first"]
+
+
 def test_a_failed_run_precedes_the_abort_that_ends_its_saga():
     launch = call("amends_run", Intent.STATE_DROPPED, attempts=[run(1, fails_at=3)], last_error="KeyError")
     launch.update_time.seconds = 9
@@ -116,7 +124,7 @@ def test_a_refused_question_does_not_fold():
         reply.method = "a.B/AmendsReplyToBuy"
         intents += [wait(f"buy-{number}", Intent.STATE_SUCCEEDED), reply]
 
-    summary = summarize(function(intents), values={"buy__reply_20": {"reason": "BANNED", "message": "no"}})
+    summary = summarize(function(intents), details=Details({"buy__reply_20": {"reason": "BANNED", "message": "no"}}))
 
     assert names(summary)[3:6] == ["buy__reply_19", "buy-20", "buy__reply_20"]
     assert summary.signals["buy-20"].text == "refused with BANNED: no"
@@ -131,7 +139,7 @@ def test_made_up_names_fold_by_their_method():
 def test_an_outage_of_parallel_steps_folds_into_a_row_that_names_it():
     saga = function([call(f"pay_{number}", Intent.STATE_PARKED) for number in range(2_000)])
 
-    assert names(summarize(saga)) == ["pay_0", "1,998 x pay (parked)", "pay_1999"]
+    assert names(summarize(saga)) == ["pay_0", "1,998 x pay (needs an operator)", "pay_1999"]
 
 
 @pytest.mark.parametrize("seed", range(20))

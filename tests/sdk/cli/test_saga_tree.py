@@ -21,7 +21,7 @@ order-1042  order  COMMITTED  in 1.42 s  version 0123456789abcdef
 │   └── #1  +3 ms  9 ms  OK  succeeded  node 01890a5d-ac96
 └── authorize  action  SUCCEEDED  shop.payments.v1.PaymentsService/Authorize
     ├── #1   +14 ms    0 ms  -                  not sent   node 01890a5d-ac96
-    ├── #2  +160 ms  1.00 s  DEADLINE_EXCEEDED  unknown    node 01890a5d-ac96
+    ├── #2  +160 ms  1.00 s  DEADLINE_EXCEEDED  timed out  node 01890a5d-ac96
     └── #3  +1.40 s   12 ms  OK                 succeeded  node 01890a5d-ac96
 """
 
@@ -34,11 +34,11 @@ order-1043  order  COMPENSATING  since 2026-11-30 00:53:20Z
 │   ├── #1  +20 ms  4 ms  FAILED_PRECONDITION  rejected  node 01890a5d-ac96
 │   └── error: no carrier for [bold]Mars
 ├── authorize  compensation  PARKED    shop.payments.v1.PaymentsService/Void
-│   ├── #1    +1.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
-│   ├── #2    +2.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
+│   ├── #1    +1.00 s  50 ms  UNAVAILABLE  unavailable  node 01890a5d-ac96
+│   ├── #2    +2.00 s  50 ms  UNAVAILABLE  unavailable  node 01890a5d-ac96
 │   ├── ... 36 more: 2 DEADLINE_EXCEEDED, 34 UNAVAILABLE
-│   ├── #39  +39.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
-│   ├── #40  +40.00 s  50 ms  UNAVAILABLE  unknown  node 01890a5d-ac96
+│   ├── #39  +39.00 s  50 ms  UNAVAILABLE  unavailable  node 01890a5d-ac96
+│   ├── #40  +40.00 s  50 ms  UNAVAILABLE  unavailable  node 01890a5d-ac96
 │   └── error: connection refused\\x1b[2J
 ├── reserve    compensation  PENDING   shop.inventory.v1.InventoryService/Release
 │   ├── #1  +41.00 s  -  -  not known yet  node 01890a5d-ac96
@@ -138,7 +138,7 @@ def test_purged_saga(monkeypatch: pytest.MonkeyPatch) -> None:
     assert drawn(saga).splitlines() == [
         "order-1  order  COMPENSATED",
         "├── failure: the saga as a whole  CARD_DECLINED",
-        "└── purged: payloads and ledger rows were removed by retention",
+        "└── purged: payloads and calls were removed by retention",
     ]
 
 

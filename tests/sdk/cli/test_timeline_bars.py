@@ -29,7 +29,7 @@ COMMITTED = """\
                 |0                |500 ms            |1.00 s  1.42 s|
 reserve   → #1  █                                                        9 ms  succeeded
 authorize → #1  o                                                        0 ms  not sent
-authorize → #2  ·····█████████████████████████████████████?            1.00 s  unknown
+authorize → #2  ·····█████████████████████████████████████?            1.00 s  timed out
 authorize → #3                                             ·········█   12 ms  succeeded
 █ action  · waiting  ? unknown  o not sent  0 at 2026-11-30 00:53:20Z
 """
@@ -37,11 +37,11 @@ authorize → #3                                             ·········�
 STUCK = """\
                    |0                       42.50 s|
 ship      → #1     x            ┊                        4 ms  rejected
-authorize ← #1        ?         ┊                       50 ms  unknown
-authorize ← #2         ···?     ┊                       50 ms  unknown
+authorize ← #1        ?         ┊                       50 ms  unavailable
+authorize ← #2         ···?     ┊                       50 ms  unavailable
 authorize ← #3-38         ······┊·····                36.95 s  36 attempts
-authorize ← #39                 ┊     ?                 50 ms  unknown
-authorize ← #40                 ┊     ····?             50 ms  unknown
+authorize ← #39                 ┊     ?                 50 ms  unavailable
+authorize ← #40                 ┊     ····?             50 ms  unavailable
 authorize ← !                   ┊         !╌╌╌╌╌╌╌╌╌   2.40 s  open BUDGET_SPENT
 reserve   ← #1                  ┊             ▓▓▓▓▓>   1.50 s  running
 reserve   ← #2                  ┊                              next 00:54:05Z
@@ -143,7 +143,7 @@ def test_wait_before_first_attempt() -> None:
     done = attempt(1, 500, 10, "OK", OUTCOME_SUCCEEDED)
     at_once = Intent(step="a", direction=DIRECTION_ACTION, create_time=at(500), attempts=[done])
     assert "waiting" not in plain(drawn(with_calls(at_once)).lines())
-    assert lanes[1].plain.split() == ["b", "→", "#1", "parked"]
+    assert lanes[1].plain.split() == ["b", "→", "#1", "needs", "an", "operator"]
     waits.next_attempt_time.CopyFrom(at(2 * 86_400_000))
     assert drawn(with_calls(waits), now_ms=1_000).lanes[0].plain.endswith("next 2026-12-02 00:53:20Z")
 
@@ -153,7 +153,7 @@ def test_every_failure_has_a_letter() -> None:
     tries = [attempt(number, 100 * number, 50, "", outcome) for number, outcome in enumerate(outcomes, 1)]
     shown = drawn(with_calls(Intent(step="a", direction=DIRECTION_ACTION, attempts=tries)), now_ms=400)
     assert [re.findall(r"█([xow]) ", line.plain) for line in shown.lanes] == [["x"], ["o"], ["w"]]
-    assert "x rejected  o not sent  w wiring fault" in shown.footer[0].plain
+    assert "x rejected  o not sent  w configuration error" in shown.footer[0].plain
 
 
 def test_saga_level_and_closed_dead_letters() -> None:

@@ -62,12 +62,12 @@ async def test_viewer_navigates_by_keyboard_and_sees_no_commands(page, site):
     await page.reload()
     await expect(page.locator("html")).to_have_css("color-scheme", "dark")
 
-    await page.locator("#summary-1").click()
+    await page.locator(".lane summary").first.click()
     await page.context.set_offline(True)
     await expect(page.locator("#stale")).to_be_visible()
     await page.context.set_offline(False)
     await expect(page.locator("#stale")).to_be_hidden()
-    await expect(page.locator("details[open] #summary-1")).to_be_focused()  # the update kept the view
+    await expect(page.locator("details[open] summary")).to_be_focused()  # the update kept the view
     await page.context.clear_cookies()
     await expect(page.get_by_label("Token")).to_be_visible()
 

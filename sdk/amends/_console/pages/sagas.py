@@ -24,6 +24,7 @@ from amends._console.visit import Visit
 from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
+from amends._operator.functions import Details
 from amends._operator.labels import awaits_child, is_launch
 from amends._operator.payloads import SagaEncoder
 from amends._operator.summary import Row, Summary, excerpt, has_failed, summarize
@@ -112,11 +113,11 @@ async def saga_detail(visit: Visit) -> Response:
         definition = await visit.definition(saga.definition_name, saga.definition_version)
 
     encoder = SagaEncoder(api)
-    summary, calls = _shown_calls(visit, saga, await encoder.signal_values(saga))
+    audit = await api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id))
+    summary, calls = _shown_calls(visit, saga, Details(await encoder.signal_values(saga), audit.audit_entries))
     now = time.time_ns() // 1_000
-    payloads, audit, offline, holds, nested = await asyncio.gather(
-        encoder.to_dict(_reduced(saga, summary)),
-        api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id)),
+    texts, offline, holds, nested = await asyncio.gather(
+        encoder.texts(saga, [*summary.intents, *summary.letters]),
         offline_participants(visit),
         active_holds(visit),
         nested_children(api, saga, summary, now),
@@ -133,7 +134,7 @@ async def saga_detail(visit: Visit) -> Response:
         positions=_positions(events, *(child.timeline for child in nested.values())),
         nested=nested,
         has_child_steps=any(child_calls(definition)) or any(intent.child_saga_id for intent in saga.intents),
-        payloads=payloads,
+        texts=texts,
         audit=audit,
         offline=offline,
         pending=pending,
@@ -170,9 +171,9 @@ class CallPage(NamedTuple):
     previous: int
 
 
-def _shown_calls(visit: Visit, saga: Saga, values: dict[str, Any]) -> tuple[Summary, CallPage | None]:
+def _shown_calls(visit: Visit, saga: Saga, details: Details) -> tuple[Summary, CallPage | None]:
     """Return the saga's summary, or one page of the calls that `show` names: a fold's id or a step pattern."""
-    summary = summarize(saga, [LAUNCH_STEP] if "launches" in visit.query else [], values)
+    summary = summarize(saga, [LAUNCH_STEP] if "launches" in visit.query else [], details)
     show = visit.query.get("show", "")
     offset = visit.query.get("offset", "0")
     if not show:
@@ -193,13 +194,6 @@ def _shown_calls(visit: Visit, saga: Saga, values: dict[str, Any]) -> tuple[Summ
     start = min(int(offset), max(0, len(rows) - 1))
     page = rows[start : start + CALLS_PER_PAGE]
     return excerpt(saga, summary, page), CallPage(start, start + len(page), len(rows), max(0, start - CALLS_PER_PAGE))
-
-
-def _reduced(saga: Saga, summary: Summary) -> Saga:
-    """Return a copy with only the intents and dead letters that are shown, to decode no other payloads."""
-    left_out = ("intents", "dead_letters")
-    fields: dict[str, Any] = {field.name: value for field, value in saga.ListFields() if field.name not in left_out}
-    return Saga(intents=summary.intents, dead_letters=summary.letters, **fields)
 
 
 def _positions(*timelines: Timeline) -> dict[int, float]:

@@ -19,6 +19,7 @@ from operator import itemgetter
 from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
+from amends._operator.labels import step_label
 from amends._operator.timeline import Kind, Lane, Mark, NodeChange, Span, Timeline
 from amends._shared.formats import LONGEST_NAME, cut, cut_middle, duration, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET, milestone_line
@@ -88,7 +89,7 @@ LEGEND: Mapping[Kind | Mark, str] = {
     Mark.REJECTED: "rejected",
     Mark.UNKNOWN: "unknown",
     Mark.NOT_SENT: "not sent",
-    Mark.WIRING_FAULT: "wiring fault",
+    Mark.WIRING_FAULT: "configuration error",
     Mark.FAILED: "run failed",
     Mark.RUNNING: "running",
     Mark.DEAD_LETTER: "dead letter",
@@ -233,7 +234,7 @@ class _Renderer:
 
 
 def _name(lane: Lane) -> str:
-    return cut(lane.step) or "(saga)"
+    return cut(step_label(lane.step)) or "(saga)"
 
 
 def _duration(lane: Lane) -> str:
@@ -241,8 +242,9 @@ def _duration(lane: Lane) -> str:
 
 
 def _note_style(lane: Lane) -> str:
-    if lane.mark is Mark.DEAD_LETTER:
-        return BAD
+    if lane.mark:
+        _, style = LETTERS[lane.mark]
+        return style
     return OUTCOME_STYLES.get(lane.note, QUIET if lane.number == "!" else BUSY)
 
 

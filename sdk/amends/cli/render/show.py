@@ -16,13 +16,16 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._operator.functions import SignalNote, function_notes
+from amends._operator.diagnosis import assumptions
+from amends._operator.functions import SignalNote, function_notes, late_abort
 from amends._operator.history import Milestone
 from amends._operator.labels import (
+    attempt_label,
     awaits_child,
     due_label,
     ignored_label,
     intent_state,
+    is_launch,
     is_reply,
     letter_advice,
     letter_cause,
@@ -30,15 +33,19 @@ from amends._operator.labels import (
     role_of,
     run_error,
     state_note,
+    step_label,
     unheld_label,
     waiters_label,
     work_label,
 )
+from amends._operator.payloads import Texts, row_id
+from amends._operator.python_text import one_line
 from amends._operator.summary import Fold, Loop, Summary, summarize
 from amends._operator.timeline import split_attempts
 from amends._shared.formats import (
     LONGEST_ERROR,
     LONGEST_NAME,
+    LONGEST_TEXT,
     LONGEST_WAIT,
     cut,
     duration,
@@ -50,6 +57,7 @@ from amends._shared.formats import (
     trace_id_of,
 )
 from amends._shared.saga_functions import LAUNCH_STEP
+from amends.v1.operator_service_pb2 import AuditEntry
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Resolution, Saga, SagaLock
 
 # Piped output is not wrapped, so that grep finds whole lines.
@@ -88,13 +96,12 @@ STATE_STYLES = {
 OUTCOME_STYLES = {
     "succeeded": GOOD,
     "rejected": BAD,
-    "rejected sealed": BAD,
     "unknown": BACKWARD,
     "not sent": QUIET,
-    "wiring fault": BAD,
-    "launched": GOOD,
+    "configuration error": BAD,
+    "started": GOOD,
     "run failed": BAD,
-    "run went silent": BAD,
+    "worker stopped responding": BAD,
 }
 
 
@@ -139,18 +146,28 @@ def columns(titles: Sequence[str], rows: Sequence[Sequence[Text]], *, may_break:
         yield line
 
 
-def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = "", input_json: str = "") -> Tree:
+def saga_tree(
+    saga: Saga,
+    summary: Summary | None = None,
+    *,
+    trace_url: str = "",
+    texts: Texts | None = None,
+    audit: Sequence[AuditEntry] = (),
+) -> Tree:
     """Render a saga with the rows of its summary. `trace_url` has the placeholder {trace_id}."""
     tree = Tree(_headline(saga), guide_style=QUIET)
     summary = summary or summarize(saga)
+    texts = texts or {}
     for line in (
-        *function_lines(saga, input_json),
+        *function_lines(saga, texts),
         *_link_lines(saga),
         *_queue_line(saga),
         *_lock_lines(saga),
         *_notes(saga),
     ):
         tree.add(line)
+    if abort := late_abort(saga, audit):
+        tree.add(Text(f"abort too late: {abort}", BACKWARD))
     if trace_id := trace_id_of(saga):
         is_active = saga.state in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
         note = "  (incomplete until the saga ends)" if is_active else ""
@@ -159,7 +176,7 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
     if saga.failed_steps:
         tree.add(Text(f"failed best-effort steps: {escape(some_of(saga.failed_steps, 5))}", BACKWARD))
 
-    _add_rows(tree, saga, summary)
+    _add_rows(tree, saga, summary, texts)
     for letter in summary.letters:
         tree.add(_dead_letter_line(saga, letter))
     for (is_open, cause), count in summary.other_letters.items():
@@ -170,11 +187,11 @@ def saga_tree(saga: Saga, summary: Summary | None = None, *, trace_url: str = ""
     if summary.folds or summary.other_letters:
         tree.add(Text("--all shows every call, and --step NAME those of one step", QUIET))
     if saga.function and saga.intents and LAUNCH_STEP not in summary.expanded:
-        tree.add(Text(f"--step {LAUNCH_STEP} also shows the healthy launches of the function", QUIET))
+        tree.add(Text("--all also shows each time that a worker started or resumed the function", QUIET))
     return tree
 
 
-def _add_rows(tree: Tree, saga: Saga, summary: Summary) -> None:
+def _add_rows(tree: Tree, saga: Saga, summary: Summary, texts: Texts) -> None:
     columns = _IntentColumns(saga, summary)
     for row in summary.rows:
         if isinstance(row, Milestone):
@@ -186,6 +203,10 @@ def _add_rows(tree: Tree, saga: Saga, summary: Summary) -> None:
             attempts = _intent_lines(saga, row, expanded=row.step in summary.expanded)
             for line in (*_wait_line(saga, summary, row), *attempts):
                 branch.add(line)
+            if row.step not in summary.signals and not is_launch(row):
+                longest = LONGEST_ERROR if row.step in summary.expanded else LONGEST_TEXT
+                for name, text in texts.get(row_id(row), {}).items():
+                    branch.add(Text(f"{name}: {cut(one_line(text), longest)}"))
 
 
 def milestone_line(text: str) -> Text:
@@ -223,9 +244,9 @@ def _headline(saga: Saga) -> Text:
     return line
 
 
-def function_lines(saga: Saga, input_json: str = "") -> Iterator[Text]:
-    if input_json:
-        yield Text(f"input: {cut(input_json)}")
+def function_lines(saga: Saga, texts: Texts) -> Iterator[Text]:
+    if arguments := texts.get("", {}).get("input"):
+        yield Text(f"input: {cut(one_line(arguments))}")
     for title, text in function_notes(saga):
         yield Text(f"{title}: {escape(text)}", BUSY)
 
@@ -273,8 +294,8 @@ def _notes(saga: Saga) -> Iterator[Text]:
         yield Text(f"attention required{counted}", BAD)
     if saga.compensations_owed:
         yield Text(f"compensations owed: {saga.compensations_owed}", BACKWARD)
-    if saga.unproven:
-        yield Text("unproven: the outcome rests on an assumption that no participant confirmed", BACKWARD)
+    for title, text in assumptions(saga):
+        yield Text(escape(f"{title}: {text}"), BACKWARD)
     if saga.client_driven and saga.state == Saga.STATE_RUNNING and not saga.point_of_no_return_passed:
         yield Text(f"open: rolls back if its client is idle for {duration(saga.idle_timeout.ToMicroseconds())}")
     if saga.abort_requested:
@@ -282,7 +303,7 @@ def _notes(saga: Saga) -> Iterator[Text]:
     if saga.point_of_no_return_passed and not (saga.pivot_open or saga.HasField("end_time")):
         yield Text("past the point of no return")
     if saga.purged:
-        yield Text("purged: payloads and ledger rows were removed by retention", QUIET)
+        yield Text("purged: payloads and calls were removed by retention", QUIET)
     yield from _key_values(saga)
 
 
@@ -299,7 +320,7 @@ def _key_values(saga: Saga) -> Iterator[Text]:
 
 def _failure_line(failure: Failure) -> Text:
     line = Text("failure: ")
-    line.append(f"step {cut(failure.step, LONGEST_NAME)}" if failure.step else "the saga as a whole")
+    line.append(f"step {cut(step_label(failure.step), LONGEST_NAME)}" if failure.step else "the saga as a whole")
     line.append(f"  {cut(failure.reason, LONGEST_NAME)}", BAD)
     if failure.status_code and failure.status_code != failure.reason:
         line.append(f"  {cut(failure.status_code, LONGEST_NAME)}")
@@ -309,7 +330,7 @@ def _failure_line(failure: Failure) -> Text:
 
 
 def _row_name(row: Intent | Fold) -> str:
-    return cut(row.name if isinstance(row, Fold) else row.step)
+    return cut(row.name if isinstance(row, Fold) else step_label(row.step))
 
 
 class _IntentColumns:
@@ -345,7 +366,7 @@ def loop_line(loop: Loop) -> Text:
 
 def _wait_line(saga: Saga, summary: Summary, intent: Intent) -> Iterator[Text]:
     """Give a function's wait, signal or reply the line that a call has for its attempt."""
-    if not saga.function or role_of(intent) not in ("sleep", "signal", "early signal", "reply"):
+    if not saga.function or role_of(intent) not in ("sleep", "signal", "queued signal", "reply"):
         return
     is_open = intent.state in (Intent.STATE_WAITING, Intent.STATE_QUEUED)
     took = "" if is_open or is_reply(intent) else duration(micros(intent.update_time) - micros(intent.create_time))
@@ -353,10 +374,10 @@ def _wait_line(saga: Saga, summary: Summary, intent: Intent) -> Iterator[Text]:
     cells = (
         _offset(saga, intent.create_time),
         took,
-        "refusal sent" if note.is_refused else state_note(intent),
+        note.mark.lower() or state_note(intent),
         note.text,
     )
-    yield Text("  ".join(cell for cell in cells if cell), BAD if note.is_refused else "")
+    yield Text("  ".join(cell for cell in cells if cell), BAD if note.mark else "")
 
 
 def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Text]:
@@ -364,7 +385,7 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
     shown = (*first, *last)
     rows = [_attempt_cells(saga, intent, attempt) for attempt in shown]
     widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
-    lines = [_attempt_line(attempt, row, widths) for attempt, row in zip(shown, rows, strict=True)]
+    lines = [_attempt_line(intent, attempt, row, widths) for attempt, row in zip(shown, rows, strict=True)]
     left_out = Counter(intent.attempts_left_out) + Counter(map(_code, between))
     if left_out:
         lines.insert(len(first), _left_out_line(left_out))
@@ -376,8 +397,7 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
     if awaits_child(intent) and intent.last_error:
         yield Text(f"waits: {cut(intent.last_error, LONGEST_ERROR)}", BAD)
     elif intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
-        is_pending = intent.state == Intent.STATE_PENDING  # the reason for a wait ends with its remedy
-        yield Text(f"error: {cut(intent.last_error, LONGEST_ERROR) if is_pending else cut(intent.last_error)}")
+        yield Text(f"error: {cut(intent.last_error, LONGEST_ERROR)}")
     if intent.HasField("next_attempt_time"):
         yield Text(due_text(intent), BUSY)
     if (ignored := ignored_label(intent)) not in intent.last_error:  # a timeout's error has the count already
@@ -399,7 +419,7 @@ def _attempt_cells(saga: Saga, intent: Intent, attempt: Attempt) -> list[str]:
     took = "-"
     if attempt.HasField("start_time") and attempt.HasField("end_time"):
         took = duration(micros(attempt.end_time) - micros(attempt.start_time))
-    outcome = outcome_label(intent, attempt) or "not known yet"
+    outcome = attempt_label(intent, attempt) or "not known yet"
     # A function that catches a rejection decides by its reason. In other sagas, the failure's line has that reason.
     code = (saga.function and attempt.error_reason) or _code(attempt)
     return [f"#{attempt.number}", started, took, cut(code, LONGEST_NAME) or "-", outcome]
@@ -409,12 +429,12 @@ def _code(attempt: Attempt) -> str:
     return run_error(attempt) or attempt.status_code
 
 
-def _attempt_line(attempt: Attempt, row: list[str], widths: list[int]) -> Text:
+def _attempt_line(intent: Intent, attempt: Attempt, row: list[str], widths: list[int]) -> Text:
     number, started, took, code, outcome = row
     number_width, started_width, took_width, code_width, outcome_width = widths
     line = Text(f"{number.ljust(number_width)}  {started.rjust(started_width)}  {took.rjust(took_width)}  ")
     line.append(f"{code.ljust(code_width)}  ")
-    line.append(outcome, OUTCOME_STYLES.get(outcome, BUSY))
+    line.append(outcome, OUTCOME_STYLES.get(outcome_label(intent, attempt), BUSY))
     if attempt.node:
         line.append(" " * (outcome_width - len(outcome)) + f"  node {cut(attempt.node, 36)}", QUIET)
     return line
@@ -432,7 +452,7 @@ def _dead_letter_line(saga: Saga, letter: DeadLetter) -> Text:
     line = Text("dead letter ")
     line.append("closed" if closed else "open", GOOD if closed else BAD)
     line.append(f"  {letter_cause(letter)}")
-    where = f"{letter.step} {_direction(letter.direction)}" if letter.step else "the saga as a whole"
+    where = f"{step_label(letter.step)} {_direction(letter.direction)}" if letter.step else "the saga as a whole"
     line.append(f"  {cut(where, 2 * LONGEST_NAME)}")
     if letter.HasField("open_time"):
         line.append(f"  {_offset(saga, letter.open_time)}")

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
 
 import typer
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -14,6 +13,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
+from amends._operator.functions import Details
 from amends._operator.labels import (
     awaits_child,
     awaits_locks,
@@ -22,9 +22,10 @@ from amends._operator.labels import (
     is_launch,
     letter_cause,
     role_of,
+    step_label,
     waiters_label,
 )
-from amends._operator.payloads import SagaEncoder
+from amends._operator.payloads import SagaEncoder, Texts
 from amends._operator.summary import WHOLE_INTENTS, Fold, Loop, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, instant, micros
@@ -52,6 +53,7 @@ from amends.v1.saga_pb2 import DeadLetter, Intent, Saga
 RECONNECTING = "the coordinator is unavailable; reconnecting ..."
 MAX_WIDTH = 200
 WIDTH_IN_A_PIPE = 100
+SHOWN_PAYLOAD_BYTES = 16_384
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +62,18 @@ class Display:
 
     expand: Sequence[str] = ()
     trace_url: str = ""
-    input_json: str = ""
-    """The input of a saga function, which decides its steps."""
-    signal_values: Mapping[str, Any] | None = None
+    details: Details = field(default_factory=Details)
+    texts: Texts = field(default_factory=Texts)
 
     async def with_payloads(self, saga: Saga, encoder: SagaEncoder) -> Display:
-        """Return a copy with the payloads that are shown for this version of a saga."""
-        input_json = self.input_json or await encoder.function_input(saga)
-        return replace(self, input_json=input_json, signal_values=await encoder.signal_values(saga))
+        """Return a copy with the payloads to show: those of a saga function, or of the steps in `expand`."""
+        details = await encoder.details(saga)
+        if not (saga.function or self.expand):
+            return replace(self, details=details)
+
+        summary = summarize(saga, self.expand, details)
+        rows = [intent for intent in summary.intents if saga.function or intent.step in summary.expanded]
+        return replace(self, details=details, texts=await encoder.texts(saga, rows, SHOWN_PAYLOAD_BYTES))
 
 
 class TerminalView:
@@ -128,10 +134,10 @@ class PipeView:
             typer.echo(RECONNECTING, err=True)
 
     def show_saga(self, saga: Saga) -> None:
-        summary = summarize(saga, self.display.expand, self.display.signal_values)
+        summary = summarize(saga, self.display.expand, self.display.details)
         has_moved = self._previous is None or self._previous.state != saga.state
         grown = {fold.id for fold in summary.folds if self._has_grown(fold, has_moved=has_moved)}
-        print_lines(_change_lines(self._previous, saga, summary, grown, self.display.input_json))
+        print_lines(_change_lines(self._previous, saga, summary, grown, self.display.texts))
         self._previous = saga
 
     def _has_grown(self, fold: Fold, *, has_moved: bool) -> bool:
@@ -179,8 +185,14 @@ class SagaDetail:
         self._reserved_lines = reserved_lines
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        summary = summarize(self._saga, self._display.expand, self._display.signal_values)
-        tree = saga_tree(self._saga, summary, trace_url=self._display.trace_url, input_json=self._display.input_json)
+        summary = summarize(self._saga, self._display.expand, self._display.details)
+        tree = saga_tree(
+            self._saga,
+            summary,
+            trace_url=self._display.trace_url,
+            texts=self._display.texts,
+            audit=self._display.details.audit,
+        )
         bars = _bars(self._saga, summary, console)
         if bars is None:
             yield tree
@@ -211,9 +223,7 @@ def _bars(saga: Saga, summary: Summary, output: Console) -> Drawing | None:
     return draw(timeline(saga, time.time_ns() // 1_000, summary), width, glyphs)
 
 
-def _change_lines(
-    before: Saga | None, saga: Saga, summary: Summary, grown: set[str], input_json: str
-) -> Iterator[Text]:
+def _change_lines(before: Saga | None, saga: Saga, summary: Summary, grown: set[str], texts: Texts) -> Iterator[Text]:
     """Yield a line for each call, dead letter and state that changed since `before`, and for the `grown` folds."""
     if before is None:
         yield _line(saga.create_time, Text.assemble((cut(saga.saga_id), "bold"), f"  {cut(saga.definition_name)}"))
@@ -228,8 +238,8 @@ def _change_lines(
         if was_closed.get(letter.dead_letter_id) != letter.HasField("close_time"):
             yield _dead_letter(letter)
 
-    known_lines = [] if before is None else list(function_lines(before, input_json))
-    yield from (_line(saga.update_time, line) for line in function_lines(saga, input_json) if line not in known_lines)
+    known_lines = [] if before is None else list(function_lines(before, texts))
+    yield from (_line(saga.update_time, line) for line in function_lines(saga, texts) if line not in known_lines)
     if known.state != saga.state or (awaits_locks(saga) and known.waits_for != saga.waits_for):
         yield _state(saga)
 
@@ -289,7 +299,7 @@ def _line(time: Timestamp, text: Text) -> Text:
 
 
 def _call(intent: Intent, summary: Summary) -> Text:
-    line = Text.assemble((cut(intent.step), "bold"), f"  {role_of(intent)}  ")
+    line = Text.assemble((cut(step_label(intent.step)), "bold"), f"  {role_of(intent)}  ")
     line.append_text(state_text(intent_state(intent)))
     if intent.step in summary.signals:
         line.append(f"  {summary.signals[intent.step].text}".rstrip())

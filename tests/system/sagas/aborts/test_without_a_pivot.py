@@ -59,5 +59,5 @@ async def test_abort_after_retriable_intent_is_refused(new_system: NewSystem) ->
         assert (await system.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
         refusal = await refused(system.operator.abort())
         assert (refusal.code, refusal.reason) == PAST_POINT
-        assert not await system.operator.audit()
+        assert [entry.verb for entry in await system.operator.audit()] == ["AbortSagaRefused"]
         assert (system.participant.effects("a"), system.participant.effects("r")) == (1, 1)

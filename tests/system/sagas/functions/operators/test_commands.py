@@ -33,8 +33,8 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
     assert "no retries are scheduled" in await cli("saga run-now s")
 
     shown = await cli("saga get s")
-    assert f"input: {bill}" in shown
-    assert "suspended: the function waits for the signal card_updated" in shown
+    assert f"input: card='expired', customer={MARKUP!r}" in shown
+    assert "waiting: the function waits for the signal card_updated" in shown
     assert "queued signals: coupon" in shown
 
     page = (await browser.get("/sagas/s")).text
@@ -45,11 +45,11 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
 
     await submit(browser, await form(browser, "Signal card_updated"), payload='{"number": "good"}')
     watched = await cli("saga watch s --step mail")
-    assert f"input: {bill}" in watched
+    assert f"input: card='expired', customer={MARKUP!r}" in watched
     assert "child s~mail" in watched
     assert "s~mail" in await cli("saga list --parent s")
     assert "s~mail" in (await form(browser, "List all")).text
-    assert re.search(r"#2 .* launched", await cli("saga get s --step amends_run"))
+    assert re.search(r"#2 .* started", await cli("saga get s --step amends_run"))
     assert "base64" not in await cli("saga get s --json")
 
 
@@ -67,12 +67,12 @@ async def test_event_ids_tell_signals_apart_and_the_untaken_ones_are_shown(node,
     for event_id in "bc":
         await cli(f"saga signal s coupon --payload '{coupon}' --event-id {event_id}")
     await submit(browser, await form(browser, "Signal coupon"), payload=coupon, event_id="d")
-    assert "untaken" not in await cli("saga get s")
+    assert "unused" not in await cli("saga get s")
 
     await handle.signal("card_updated", Card("good"))
     assert (await handle.wait()).untaken_signals == ("coupon",) * 4
-    assert "untaken signals: coupon" in await cli("saga get s")
-    assert "Untaken signals" in (await browser.get("/sagas/s")).text
+    assert "unused signals: coupon" in await cli("saga get s")
+    assert "Unused signals" in (await browser.get("/sagas/s")).text
 
 
 async def test_a_definition_survives_an_export(node, cli, browser, tmp_path):

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 ROWS = [
     "reserve", "extra", "gold", "extra", "survey", "point of no return: charge", "charge", "cancel-1",
     "pause", "remind", "pause_2..pause_13", "dunning", "pause_14..remind_22", "pause_24", "remind_23",
-    "amends_run", "patch plan_changes applies",
+    "(function)", "patch plan_changes applies",
 ]  # fmt: skip
 
 
@@ -61,14 +61,14 @@ async def test_the_cli_and_the_console_tell_what_happened_in_order(cli, browser)
     assert_in_order(tree, [*ROWS, "change_plan-1", "change_plan-2", "close-1"])
     assert_in_order(bars, ROWS)
     assert re.search("survey +action +NOT_SENT", tree)
-    assert re.search("cancel-1 +signal +DROPPED.*\n.*dropped without a signal", tree)
+    assert re.search("cancel-1 +signal +DROPPED.*\n.*stopped waiting", tree)
     assert "12 x pause (sleep), 11 x remind" in tree
-    assert 'event request-1, value "small", replied "500"' in tree
-    assert f'value "huge", refused with NO_SUCH_PLAN: {MARKUP}' in tree
-    assert "refusal sent  to change_plan-2" in tree
+    assert "event request-1, value 'small', replied 500" in tree
+    assert f"value 'huge', refused with NO_SUCH_PLAN: {MARKUP}" in tree
+    assert "refused  to change_plan-2" in tree
     assert "TAKEN  rejected" in tree
-    assert "launched" not in tree
-    assert "launched" in await cli("saga get s --step amends_run")
+    assert "  started" not in tree
+    assert "  started" in await cli("saga get s --step amends_run")
 
     saga = json.loads(await cli("saga get s --json"))
     assert saga["pointOfNoReturnStep"] == "charge"
@@ -82,16 +82,16 @@ async def test_the_cli_and_the_console_tell_what_happened_in_order(cli, browser)
 
 @pytest.mark.console
 @pytest.mark.usefixtures("activated")
-async def test_a_browser_opens_the_folded_turns_and_the_healthy_launches(node):
+async def test_a_browser_opens_the_folded_turns_and_the_function_runs(node):
     async with serve_console(Config(coordinator=node.address, port=0)) as url, running_chromium() as chromium:
         page = await chromium.new_page(base_url=url)
         lanes = page.locator("tr.lane")
         await page.goto("/sagas/s")
         assert "Not sent" in await lanes.filter(has_text="survey").last.inner_text()
-        assert await lanes.filter(has_text="launched").count() == 0
+        assert await lanes.filter(has_text="started").count() == 0
 
-        await page.get_by_role("link", name="Show healthy launches").click()
-        await lanes.filter(has_text="launched").first.wait_for()
+        await page.get_by_role("link", name="Show function runs").click()
+        await lanes.filter(has_text="started").first.wait_for()
 
         await page.get_by_role("link", name="23 folded rows").click()
         await page.get_by_text("1 to 23 of 23").wait_for()

@@ -1,0 +1,98 @@
+"""Formats the message of a Python class as Python values, from its descriptor alone. The text is only for reading."""
+
+from __future__ import annotations
+
+import re
+from textwrap import indent
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf import text_format
+
+from amends._shared.payloads.json import read_json
+from amends._shared.payloads.marks import marks_of
+from amends._shared.payloads.reading import has_value
+from amends._shared.payloads.rules import (
+    BOX,
+    TUPLE,
+    UNION,
+    Absence,
+    absence,
+    field_rule,
+    is_repeated,
+    payload_form,
+    value_field,
+)
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import FieldDescriptor
+
+LINE_WIDTH = 60
+_FORMATS = {
+    PayloadValue.FORMAT_DECIMAL: "Decimal({!r})",
+    PayloadValue.FORMAT_UUID: "UUID({!r})",
+}
+
+
+def python_text(message: Any, *, as_arguments: bool = False) -> str:
+    """Return "Seat(row=7)", or "row=7" with `as_arguments`. A long value has several lines."""
+    form = payload_form(message.DESCRIPTOR)
+    fields = field_texts(message)
+    if form in (BOX, UNION):
+        return "".join(fields.values())
+    if form == TUPLE:
+        return _enclosed("(", list(fields.values()), ")")
+
+    arguments = [f"{name}={text}" for name, text in fields.items()]
+    return ",\n".join(arguments) if as_arguments else _enclosed(f"{message.DESCRIPTOR.name}(", arguments, ")")
+
+
+def one_line(text: str) -> str:
+    """Join the lines of `python_text` or of indented JSON. Both escape the line breaks inside strings."""
+    return re.sub(r"\n *", "", text.replace(",\n", ", \n"))
+
+
+def field_texts(message: Any) -> dict[str, str]:
+    """Return the text of each field that the sender has given."""
+    texts: dict[str, str] = {}
+    is_union = payload_form(message.DESCRIPTOR) == UNION
+    for field in message.DESCRIPTOR.fields:
+        rule = field_rule(field) or PayloadField()
+        why = Absence.OMITTED if is_union else absence(field, rule, marks_of(message))
+        # Masking clears a sensitive number or list, which must not read as None or as empty.
+        if field.GetOptions().debug_redact and not has_value(message, field):
+            continue
+
+        if has_value(message, field) or why is Absence.EMPTY:
+            texts[field.name] = _field_text(getattr(message, field.name), field, rule)
+        elif why is Absence.NULL:
+            texts[field.name] = "None"
+    return texts
+
+
+def _field_text(value: Any, field: FieldDescriptor, rule: PayloadField) -> str:
+    if not is_repeated(field):
+        return _value_text(value, rule.value)
+    if value_field(field) is field:
+        return _enclosed("[", [_value_text(item, rule.value) for item in value], "]")
+    return _enclosed("{", [f"{key!r}: {_value_text(value[key], rule.value)}" for key in sorted(value)], "}")
+
+
+def _value_text(value: Any, rule: PayloadValue) -> str:
+    kind = getattr(value, "DESCRIPTOR", None)
+    if kind is None:
+        return _FORMATS.get(rule.format, "{!r}").format(value)
+    if payload_form(kind):
+        return python_text(value)
+    if rule.format == PayloadValue.FORMAT_JSON:
+        return repr(read_json(value))
+    if kind.full_name in ("google.protobuf.Timestamp", "google.protobuf.Duration"):
+        return repr(value.ToJsonString())
+    return f"{kind.name}({text_format.MessageToString(value, as_one_line=True, as_utf8=True)})"
+
+
+def _enclosed(opening: str, items: list[str], closing: str) -> str:
+    line = ", ".join(items)
+    if len(line) <= LINE_WIDTH:
+        return opening + line + closing
+    return "\n".join((opening, indent(",\n".join(items), "  "), closing))
