@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from threading import Lock
 from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
@@ -27,6 +27,7 @@ from amends_coordinator.core.model.client import LAUNCH, UNTIL_ROLES, FunctionPl
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
+from amends_coordinator.core.skipped_retries import RepeatedResult
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.announcements import Announcement
@@ -128,6 +129,10 @@ class CoordinatorHooks:
         """Wrap a participant call. `send` makes the call."""
         return await send()
 
+    def repeats_for_s(self, request: CallRequest, answer: AttemptResult) -> float:
+        """Return for how long the retries of an attempt would get the same answer. The coordinator skips them."""
+        return 0.0
+
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
         """Wrap a ledger write. `commit` makes it durable."""
         return await commit()
@@ -170,6 +175,21 @@ class RehearsedCatalog(Catalog):
             if key not in self._shared:
                 self._shared[key] = super()._compile(stored)
             return self._shared[key]
+
+
+class RehearsedChannels(FixedChannels):
+    """Marks the answers whose retries may be skipped. `hooks.call` cannot, because a timeout cancels it."""
+
+    hooks: CoordinatorHooks
+
+    async def call(self, request: CallRequest) -> AttemptResult:
+        """See `FixedChannels`."""
+        answer = await super().call(request)
+        repeats_for_s = self.hooks.repeats_for_s(request, answer)
+        if not repeats_for_s:
+            return answer
+        values = {field.name: getattr(answer, field.name) for field in fields(answer)}
+        return RepeatedResult(**values, repeats_for_us=repeats_for_s * 1e6)
 
 
 class RehearsedRegistry(Registry):
@@ -221,13 +241,14 @@ class RehearsedCoordinator:
 
         self._registry = RehearsedRegistry(ledger=self._ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
         self._registry.warn = warn
-        self._channels = FixedChannels(
+        self._channels = RehearsedChannels(
             {participant.name: participant.channel for participant in participants},
             clock=clock,
             ledger_name=ledger_name,
             limit_bytes=limit_bytes,
             around=hooks.call,
         )
+        self._channels.hooks = hooks
 
         self._engine = Engine(
             ledger=self._ledger,

@@ -358,6 +358,14 @@ class _Together(RunFactory):
     def commit(self, site: CallSite) -> None:
         """See `Fault`."""
 
+    def repeats_for_s(self, site: CallSite, answer: Answer) -> float:
+        """See `RunFactory`."""
+        owner = self._owner(site.saga_id)
+        if owner is None:
+            return 0.0
+        runner, _lane = owner
+        return runner.script.repeats_for_s(site, answer)
+
     def new_run(self, saga_id: str, *arguments: Any) -> Run:
         """See `RunFactory`."""
         owner = self._owner(saga_id)

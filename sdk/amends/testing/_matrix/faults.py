@@ -106,6 +106,9 @@ class Injector:
         persistent: Whether to fire until lifted instead of once.
     """
 
+    fails_until_s = math.inf
+    """Until when a persistent injector fails every attempt, on the loop's clock. A case skips most of those."""
+
     def __init__(self, step: str, direction: str = ACTION, *, persistent: bool = False) -> None:
         self.at = Target(step, direction)
         self.persistent = persistent
@@ -225,6 +228,7 @@ class NotSent(_CallInjector):
         now_s = asyncio.get_running_loop().time()
         self._since_s = min(self._since_s, now_s)
         until_s = self._since_s + self._down_s if self._down_s else controls.deadline_s + 1.0
+        self.fails_until_s = until_s
         if now_s < until_s:
             return await _down(self._since_s, until_s)
         return await send()
@@ -386,6 +390,7 @@ class TimeoutDuring(_CallInjector):
     async def inject(self, controls: Controls, site: CallSite, send: Send) -> Answer:
         now_s = asyncio.get_running_loop().time()
         self._since_s = min(self._since_s, now_s)
+        self.fails_until_s = controls.deadline_s - self.MARGIN_S
         left_s = controls.deadline_s - now_s
         if left_s > self.MARGIN_S:
             return await _down(self._since_s, controls.deadline_s)

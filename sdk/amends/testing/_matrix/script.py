@@ -23,6 +23,7 @@ from amends.testing._matrix.outcomes import (
 )
 from amends.testing._matrix.point_faults import PointWatcher
 from amends.testing._matrix.progress import Progress
+from amends.testing._matrix.retries import FailureStreak
 from amends.testing._matrix.traces import Trace, TracedRun, traced
 from amends.testing._matrix.webhooks import Wait
 from amends.testing._runtime.fault import RunFactory
@@ -76,6 +77,7 @@ class Script(RunFactory):
         self.calls: list[ObservedCall] = []
         self.incarnation = 1
         self._order = 0
+        self._streaks = defaultdict[str, FailureStreak](FailureStreak)
         self.waits = defaultdict[tuple[str, str], Wait](Wait)
         self.progress = Progress()
         self.lifted = asyncio.Event()
@@ -104,7 +106,7 @@ class Script(RunFactory):
             attempt=site.attempt,
             incarnation=self.incarnation,
             order=self._next(),
-            after_fault=any(injector.fire_count for injector in self.injectors),
+            after_fault=self._has_fault_fired(),
         )
         if not site.step.endswith(LAUNCH_STEP):  # A launch has no effect, so no invariant concerns it.
             self.calls.append(observed)
@@ -161,6 +163,19 @@ class Script(RunFactory):
             return Run(saga_id, *arguments)
         return TracedRun(trace, self._path(saga_id), self.injectors, saga_id, *arguments)
 
+    def forces_replay(self) -> bool:
+        """See `RunFactory`. Until a fault fires, the replays would be those of the case without a fault."""
+        return not self.injectors or self._has_fault_fired()
+
+    def repeats_for_s(self, site: CallSite, answer: Answer) -> float:
+        """See `RunFactory`."""
+        if str(answer.outcome) == SUCCEEDED or answer.full_limit:
+            self._streaks.pop(site.key, None)
+            return 0.0
+        step = self._path(site.saga_id) + site.step
+        active = (injector for injector in self.injectors if injector.targets(step, site.direction))
+        return self._streaks[site.key].add(active)
+
     def calls_of(self, saga_id: str) -> list[ObservedCall]:
         """Return the attempts and the children of one saga, in start order and without its path."""
         owner = saga_id if saga_id in self.relatives else ""
@@ -185,6 +200,9 @@ class Script(RunFactory):
             self._report_absence(observed)
         await self.progress.report()
         return answer
+
+    def _has_fault_fired(self) -> bool:
+        return any(injector.fire_count for injector in self.injectors)
 
     def _is_done(self, lookup: ObservedCall) -> bool:
         """Whether the handler of the step's action has succeeded, and no compensation has begun."""

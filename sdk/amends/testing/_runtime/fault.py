@@ -126,11 +126,19 @@ class Fault(Protocol):
 
 
 class RunFactory(ABC):
-    """Internal: a `Fault` that also creates the runs of saga functions. Each run then ends at its first new outcome."""
+    """Internal: a `Fault` that also creates the runs of saga functions, forces their replays, and skips retries."""
 
     @abstractmethod
     def new_run(self, saga_id: str, *arguments: Any) -> Run:
         """Take the arguments of `Run`."""
+
+    def forces_replay(self) -> bool:
+        """Return whether a run that has just got a new outcome must end, so that the next run replays it."""
+        return True
+
+    def repeats_for_s(self, site: CallSite, answer: Answer) -> float:
+        """See `CoordinatorHooks`."""
+        return 0.0
 
 
 class NoFault:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from amends.participant._guards import about_to_commit
 from amends.participant.context import Direction, StepKind
-from amends.testing._runtime.fault import CallSite, Change, WriteSite
+from amends.testing._runtime.fault import CallSite, Change, RunFactory, WriteSite
 from amends.testing._runtime.in_process import ProcessDied
 from amends.testing._runtime.journal import (
     Called,
@@ -81,6 +81,12 @@ class JournalingHooks(CoordinatorHooks):
             raise
         finally:
             self._note(ResultReceived(site, heard))
+
+    def repeats_for_s(self, request: CallRequest, answer: Answer) -> float:
+        """Let a fault matrix skip retries. Any other rehearsal makes every attempt."""
+        if isinstance(self._fault, RunFactory):
+            return self._fault.repeats_for_s(_call_site(request), answer)
+        return 0.0
 
     async def write(self, write: LedgerWrite, commit: Callable[[], Awaitable[T]]) -> T:
         """Wrap a ledger write."""
