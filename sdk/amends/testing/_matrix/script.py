@@ -13,7 +13,7 @@ from amends._shared.saga_functions import LAUNCH_STEP
 from amends.participant._runs.run import Run
 from amends.testing._matrix.cases import COMPENSATED, EITHER
 from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
-from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
+from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP, Replays
 from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, ObservedCall
 from amends.testing._matrix.keyed_requests import KeyedRequests
 from amends.testing._matrix.outcomes import (
@@ -164,8 +164,12 @@ class Script(RunFactory):
         return TracedRun(trace, self._path(saga_id), self.injectors, saga_id, *arguments)
 
     def forces_replay(self) -> bool:
-        """See `RunFactory`. Until a fault fires, the replays would be those of the case without a fault."""
-        return not self.injectors or self._has_fault_fired()
+        """See `RunFactory`. Two cases replay each step: `no-fault`, and `replayed` once it has left that path.
+
+        The other cases would only repeat those replays, so `TracedRun` replays them once, when the function ends.
+        """
+        tests_replays = any(isinstance(injector, Replays) for injector in self.injectors)
+        return not self.injectors or (tests_replays and self._has_fault_fired())
 
     def repeats_for_s(self, site: CallSite, answer: Answer) -> float:
         """See `RunFactory`."""

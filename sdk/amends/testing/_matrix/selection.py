@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from amends._definition.steps import StepKind
 from amends.testing._matrix.cases import NO_FAULT, REPLAYED, FaultCase
+from amends.testing._matrix.catalogue import ABORTED_THEN_LATE
 from amends.testing._matrix.discovery import TYPICAL_FAULT
 from amends.testing._matrix.family import path_in
 from amends.testing._matrix.faults import ACTION, COMPENSATION
@@ -38,6 +39,7 @@ ANSWERED_BY_BARRIER = frozenset(
     {
         "reply-lost",
         "reply-always-lost",
+        "participant-dies-before-reply",
         "duplicate-on-two-replicas",
         "duplicate-after-undo",
         "late-arrival-races-lookup",
@@ -105,7 +107,7 @@ class LateCases(FaultCase):
 
 def _sample_of(cases: Sequence[FaultCase]) -> list[FaultCase]:
     groups: defaultdict[Hashable, list[FaultCase]] = defaultdict(list)
-    paths_with_new_steps = {case.path for case in cases if case.fault == NO_FAULT}
+    paths_with_new_steps = {case.path for case in cases if case.fault not in (NO_FAULT, REPLAYED)}
     for case in cases:
         groups[_group_of(case, paths_with_new_steps)].append(case)
     sample: list[FaultCase] = []
@@ -147,4 +149,7 @@ def _tests_only_amends(case: FaultCase) -> bool:
         return True  # Neither a lookup nor a rollback follows.
     if case.fault in ANSWERED_BY_BARRIER or (must_succeed and case.fault == "late-arrival"):
         return case.is_transaction
-    return case.fault in SAMPLED_ONCE_IN_FUNCTION and not case.has_own_webhook
+    if case.fault == ABORTED_THEN_LATE.name:
+        return case.is_transaction and case.kind is StepKind.COMPENSATABLE  # The barrier refuses the late request.
+    reaches_own_webhook = case.call == "signal" and case.has_own_webhook
+    return case.fault in SAMPLED_ONCE_IN_FUNCTION and not reaches_own_webhook

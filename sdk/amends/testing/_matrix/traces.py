@@ -42,6 +42,7 @@ class Trace(Fragment):
         tried: The names of those that `try_call` runs.
         compensated: The names of those whose compensation the function has asked for.
         rivals: For each wait, all the waits of the same `receive`.
+        has_ended: Whether a run has reached the function's end.
     """
 
     def __init__(self, function: Saga[Any, Any]) -> None:
@@ -52,6 +53,7 @@ class Trace(Fragment):
         self.tried: set[str] = set()
         self.compensated: set[str] = set()
         self.rivals: dict[str, list[str]] = {}
+        self.has_ended = False
         self._function = function
         self._ended: list[Step[Any, Any]] = []
 
@@ -146,7 +148,11 @@ class TracedRun(Run):
             failure.step_given_up = self._fires(ForcedGiveUp, LAUNCH_STEP)
             return EndRunRequest(rejection=failure)
 
-        is_replayed = not ending.HasField("suspension") and self._fires(Replays, LAUNCH_STEP)
+        if ending.HasField("suspension"):
+            return ending
+        is_first_end = not self._trace.has_ended
+        self._trace.has_ended = True
+        is_replayed = self._fires(Replays, LAUNCH_STEP) or (is_first_end and bool(self._injectors))
         return EndRunRequest() if is_replayed else ending
 
     def _add_call(self, step: Step[Any, Any]) -> None:
