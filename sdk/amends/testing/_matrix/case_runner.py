@@ -545,11 +545,15 @@ class CaseRunner:
                 # A child's start calls this in the coordinator's context, which lacks the saga's lane in a race.
                 self._context.run(self._spawn, delivery)
 
+        for step, fault in self._signal_faults(path):
+            if (signal_of(step) or step) not in served:
+                self._spawn(self._interrupt_timer(self.script.waits[saga_id, step], fault))
+
+    def _signal_faults(self, path: str) -> Iterator[tuple[str, SignalFault]]:
+        """Yield the faults that have yet to fire at the waits of the saga at this path, each with its step."""
         for injector in self.script.injectors:
-            step = injector.at.step.removeprefix(path)
-            is_due_here = path_in(injector.at.step) == path and not injector.fire_count
-            if isinstance(injector, SignalFault) and is_due_here and (signal_of(step) or step) not in served:
-                self._spawn(self._interrupt_timer(self.script.waits[saga_id, step], injector))
+            if isinstance(injector, SignalFault) and path_in(injector.at.step) == path and not injector.fire_count:
+                yield injector.at.step.removeprefix(path), injector
 
     async def _deliver_in_turn(self, saga_id: str, path: str, trace: Trace, turns: _Turns, given: object) -> None:
         """Serve a function's waits for one name. A signal that misses its wait goes to the next, so a loop can end."""
@@ -570,6 +574,13 @@ class CaseRunner:
                 await self.script.waits[saga_id, step].ended.wait()
                 is_taken = self.script.states[path + step] == SUCCEEDED
         turns.taken.set()
+
+        # The later waits for this name get no signal, but a case may still abort the saga or kill its coordinator.
+        served = {wait_step(turns.name, earlier + 1) for earlier in range(number)}
+        for step, fault in self._signal_faults(path):
+            interrupts = fault.delivery in (Delivery.AFTER_ABORT, Delivery.AFTER_KILL)
+            if interrupts and signal_of(step) == turns.name and step not in served:
+                await self._interrupt_timer(self.script.waits[saga_id, step], fault)
 
     async def _has_turn(self, saga_id: str, trace: Trace, turns: _Turns, step: str) -> bool:
         """Let a `receive` first take the signals that come earlier in `signals=`, and return whether it still waits."""

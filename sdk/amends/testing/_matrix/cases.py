@@ -397,6 +397,8 @@ class Cases:
 
         for fault in (*catalogue.UNSETTLED, *catalogue.ABORTED):
             yield self._case(step, ACTION, fault, in_doubt)
+        if self._can_roll_back(step) and step.kind is not StepKind.PIVOT:
+            yield self._case(step, ACTION, catalogue.ABORTED_THEN_LATE, EITHER)
         for fault in catalogue.REFUSED:
             # A step with custom status codes may not treat this status as a rejection.
             refused = BACK if step.action.options.codes is None else EITHER

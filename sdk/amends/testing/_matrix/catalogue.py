@@ -161,7 +161,7 @@ ABORTED_THEN_REJECTED = FaultKind(
 )
 ABORTED_THEN_LATE = FaultKind(
     "abort-then-late-arrival",
-    "the saga is aborted during a tried step, whose request arrives after the rollback",
+    "the saga is aborted while a slow request is on its way, which arrives after the rollback",
     lambda step, _: (faults.AbortBefore(step), faults.RequestLate(step, persistent=True)),
 )
 

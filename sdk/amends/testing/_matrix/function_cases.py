@@ -82,13 +82,8 @@ class FunctionCases(Cases):
             else:
                 yield case
 
-        if child_of(step):
-            return
-        if step.kind is StepKind.PIVOT:
+        if step.kind is StepKind.PIVOT and not child_of(step):
             yield self._case(step, ACTION, catalogue.ABORTED_THEN_REJECTED, BACK | ({self._end} - EITHER))
-        elif handles_failure and step.kind is StepKind.COMPENSATABLE:
-            # Without a barrier, `late-arrival` parks a tried step, so its request would never follow its compensation.
-            yield self._case(step, ACTION, catalogue.ABORTED_THEN_LATE, BACK | {self._end})
 
     def _may_fail(self, step: AnyStep) -> bool:
         return step.name in self._tried or self._can_roll_back(step)

@@ -212,7 +212,8 @@ class Explorer:
         """Count the iterations of a function's loops. Return, for each step, those of its loop that get cases."""
         loops: dict[str, list[str]] = {}
         for step in record.steps if isinstance(record.saga, Trace) else ():
-            key = (without_numbers(step.name), _calls(step), bool(record.rejected(step)))
+            has_failed = bool(record.rejected(step)) or record.actions.get(step.name) == "TIMED_OUT"
+            key = (without_numbers(step.name), _calls(step), has_failed)
             iterations = self._iterations.setdefault(key, [])
             if step.name not in iterations and (len(iterations) < MAX_ITERATIONS or self._case_name):
                 iterations.append(step.name)
