@@ -1,6 +1,6 @@
 """Takes a screenshot of each console page of a running `make demo ARGS=--console`. Needs Chromium on PATH.
 
-The README's image is `saga.png`.
+The README's image comes from tests/system/sagas/functions/operators/test_plain_words.py.
 """
 
 from __future__ import annotations

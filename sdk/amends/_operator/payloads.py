@@ -29,7 +29,7 @@ from amends._operator.errors import CommandError
 from amends._operator.functions import Details
 from amends._operator.json_input import fill_message, load_json, parse_json
 from amends._operator.labels import is_launch, is_reply
-from amends._operator.python_text import field_texts, one_line, python_text
+from amends._operator.python_text import field_texts, is_python, one_line, python_text
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
 from amends._shared.payloads.rules import BOX, BOX_KEY, is_repeated, payload_form
@@ -215,7 +215,12 @@ class SagaEncoder:
 
         texts = {"": _payload_texts(saga, pool, others, max_bytes)}
         for row in rows:
-            texts[row_id(row)] = _payload_texts(row, step_pools.get(row.step, pool), others, max_bytes)
+            found = _payload_texts(row, step_pools.get(row.step, pool), others, max_bytes)
+            if isinstance(row, Intent) and is_reply(row):
+                found = {"reply": payload_text(row.response, step_pools[row.step], as_arguments=True)}
+            elif signal_of(row.step):
+                found = {"value": text for text in found.values()}
+            texts[row_id(row)] = found
         return texts
 
     async def details(self, saga: Saga) -> Details:
@@ -305,7 +310,7 @@ def payload_text(
     text = None
     with suppress(*_UNDECODABLE):
         message = _unpacked(payload, pool)
-        if payload_form(message.DESCRIPTOR):
+        if is_python(message):
             text = python_text(message, as_arguments=as_arguments)
 
     if text is None:

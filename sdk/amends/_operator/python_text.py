@@ -34,9 +34,20 @@ _FORMATS = {
 }
 
 
+def is_python(message: Any) -> bool:
+    """Whether a message stands for a Python class, or is the request of a Python step's compensation."""
+    kind = message.DESCRIPTOR
+    if set(kind.fields_by_name) == {"action_request", "action_response"}:
+        return any(payload_form(field.message_type) for field in kind.fields)
+    return bool(payload_form(kind))
+
+
 def python_text(message: Any, *, as_arguments: bool = False) -> str:
     """Return "Seat(row=7)", or "row=7" with `as_arguments`. A long value has several lines."""
     form = payload_form(message.DESCRIPTOR)
+    if not form:
+        return _compensation_text(message)
+
     fields = field_texts(message)
     if form in (BOX, UNION):
         return "".join(fields.values())
@@ -45,6 +56,16 @@ def python_text(message: Any, *, as_arguments: bool = False) -> str:
 
     arguments = [f"{name}={text}" for name, text in fields.items()]
     return ",\n".join(arguments) if as_arguments else _enclosed(f"{message.DESCRIPTOR.name}(", arguments, ")")
+
+
+def _compensation_text(request: Any) -> str:
+    """A compensation gets its action's arguments, and the action's result if that is known."""
+    action = request.action_request
+    result = request.action_response
+    parts = [python_text(action, as_arguments=True)] if is_python(action) else [_value_text(action, PayloadValue())]
+    if result.ListFields():
+        parts.append(f"result={_value_text(result, PayloadValue())}")
+    return ",\n".join(filter(None, parts))
 
 
 def one_line(text: str) -> str:

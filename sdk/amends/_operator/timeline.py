@@ -18,7 +18,6 @@ from amends._operator.labels import (
     attempt_has_failed,
     attempt_label,
     due_label,
-    intent_state,
     is_cancelled,
     is_launch,
     is_reply,
@@ -195,7 +194,7 @@ def _fold_lane(fold: Fold, end: int) -> Lane:
         number=f"x{len(fold.intents)}",
         spans=(Span(_kind(first), begin, finish, mark),) if calls else (),
         duration_us=finish - begin if calls else None,
-        note="wait for a slot" if first.waits_for else intent_state(first).lower().replace("_", " "),
+        note="wait for a slot" if first.waits_for else state_note(first),
         mark=mark,
         fold=fold,
     )

@@ -116,7 +116,7 @@ async def test_shipment_that_a_task_group_cancels_is_reported(shop, options):
     assert shop.log == ["pay"]
     assert "cancelled step 'ship', which was withdrawn" in warning
     assert "retriable()" in warning
-    assert notes["withdrawn"] == "the function cancelled ship, which will not run"
+    assert notes["cancelled"] == "the function cancelled ship, which will not run"
 
 
 @pytest.mark.parametrize(

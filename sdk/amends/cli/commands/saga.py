@@ -149,7 +149,7 @@ def get(
     never summarized, and ignores --step.
 
     A saga function is shown in the order in which things happened, and only the middle turns of its loops fold.
-    --step amends_run adds its healthy launches.
+    Its calls show their requests and responses. For other sagas, --step and --all add those.
     """
     display = Display(["*"] if all_calls else steps or (), trace_url)
     if follow:

@@ -126,6 +126,7 @@ async def test_what_came_too_late_or_got_no_answer_is_marked(enrolled, cli, brow
 
     assert "request: pk=69, status='final'" in shown
     assert "response: Payment(amount=Decimal('240.00'), charge_id='ch_1042')" in shown
+    assert "request: course='drawing', result=Decimal('240.00')" in shown
     assert "begin-1" in await cli(f"saga get {SAGA_ID} --all")
     assert page.count("AbortSagaRefused") == 1
     for text in (shown.lower(), re.sub("<.*?>", "", page).lower()):
@@ -139,12 +140,12 @@ async def test_what_came_too_late_or_got_no_answer_is_marked(enrolled, cli, brow
 @pytest.mark.usefixtures("enrolled")
 async def test_a_row_opens_to_its_request_and_response_and_stays_open(node):
     async with serve_console(Config(coordinator=node.address, port=0)) as url, running_chromium() as chromium:
-        page = await chromium.new_page(base_url=url, viewport={"width": 1440, "height": 1120})
+        page = await chromium.new_page(base_url=url, viewport={"width": 1440, "height": 1200})
         await page.goto(f"/sagas/{SAGA_ID}")
-        response = page.get_by_text("charge_id='ch_1042'")
+        response = page.get_by_text("Decimal('240.00')", exact=True).first
         await expect(response).to_be_hidden()
 
-        await page.locator("summary", has_text="charge_card amount=").click()
+        await page.locator("summary", has_text="reserve_seat course='drawing'").first.click()
         await page.evaluate("new Promise((done) => document.addEventListener('htmx:afterSettle', () => done()))")
 
         await expect(response).to_be_visible()

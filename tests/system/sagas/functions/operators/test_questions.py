@@ -29,8 +29,8 @@ async def test_ask_prints_the_reply_and_has_an_exit_code_for_each_failure(node, 
         sent = await submit(browser, form, payload='"from the console"', event_id="bob")
         assert sent.is_success
         assert json.loads(await ask("bob"))["guest"] == "from the console"
-        assert "buy__reply_1" in (await browser.get("/sagas/s")).text
-        assert "the answer to a question buy" in await cli("saga get s --step buy__reply_1")
+        assert "reply to buy" in (await browser.get("/sagas/s")).text
+        assert "reply to buy" in await cli("saga get s --step buy__reply_1")
         assert "base64" not in await cli("saga get s --json")
         assert "without a problem: 1 of 1" in await check_against(node.address, questions.__name__)
 
