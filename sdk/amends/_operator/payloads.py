@@ -216,10 +216,10 @@ class SagaEncoder:
         texts = {"": _payload_texts(saga, pool, others, max_bytes)}
         for row in rows:
             found = _payload_texts(row, step_pools.get(row.step, pool), others, max_bytes)
-            if isinstance(row, Intent) and is_reply(row):
+            if "response" in found and isinstance(row, Intent) and is_reply(row):
                 found = {"reply": payload_text(row.response, step_pools[row.step], as_arguments=True)}
-            elif signal_of(row.step):
-                found = {"value": text for text in found.values()}
+            elif "response" in found and signal_of(row.step):
+                found = {"value": found["response"]}
             texts[row_id(row)] = found
         return texts
 

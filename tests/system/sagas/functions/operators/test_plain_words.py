@@ -136,6 +136,18 @@ async def test_what_came_too_late_or_got_no_answer_is_marked(enrolled, cli, brow
         assert not re.search("@type|__reply|amends_?r|-queued-|launch|early signal|sealed|begin-1|move-3", text)
 
 
+async def test_a_saga_that_starts_before_its_worker_shows_no_failure(node, operator, cli):
+    await node.client.start(enrolment(69, "drawing"), saga_id="s")
+    await operator.once(lambda saga: any(intent.last_error for intent in saga.intents))
+    async with serving("school", school, node.address):
+        await operator.once(lambda saga: saga.suspended)
+
+    shown = await cli("saga get s")
+
+    assert "the function waits for a worker" in shown
+    assert "FAILED" not in shown
+
+
 @pytest.mark.console
 @pytest.mark.usefixtures("enrolled")
 async def test_a_row_opens_to_its_request_and_response_and_stays_open(node):
