@@ -602,6 +602,8 @@ class SqlLedger:
         )
         if version == write.seen_version + 1:  # otherwise it was applied to a version that `write` has not seen
             self._recent.add(write.saga, write.seen_version + 1)
+        elif version is not None and write.is_signal and write.steps:
+            self._recent.add(write, version)
         if version is not None:
             return version
         raise SupersededError(await self._reload(saga_id))

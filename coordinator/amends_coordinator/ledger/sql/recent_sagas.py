@@ -2,17 +2,22 @@
 
 A bulk repair sends one command per dead letter. The command, its executor and any conflict each load the saga. Every
 write raises the saga's version, so a load that finds a remembered version in the saga's row knows the other rows too.
+
+The signal of a saga function may be merged into a version that its writer has not seen. It only appends a step and an
+intent, so the rows of its version follow from those of the previous one.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from cachetools import TTLCache
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.core.model.saga import Saga
+from amends_coordinator.core.model.saga import Saga, key_of
+from amends_coordinator.ports.ledger import Write
 from amends_coordinator.sizes import RECENT_SAGAS_BYTES, state_bytes
 
 if TYPE_CHECKING:
@@ -26,22 +31,25 @@ KEEP_S = 10.0
 VERSIONS_KEPT = 16
 """The executor may write a few more versions while a load is under way. Versions share their unchanged rows."""
 
+_Versions: TypeAlias = dict[int, Saga | Write]
+
 
 class RecentSagas:
     """Used only on the event loop."""
 
     def __init__(self) -> None:
-        self._versions: TTLCache[SagaId, dict[int, Saga]] = TTLCache[SagaId, dict[int, Saga]](
+        self._versions: TTLCache[SagaId, _Versions] = TTLCache[SagaId, _Versions](
             RECENT_SAGAS_BYTES, KEEP_S, getsizeof=_size_bytes
         )
 
     def __contains__(self, saga_id: SagaId) -> bool:
         return saga_id in self._versions
 
-    def add(self, saga: Saga, version: int) -> None:
-        """Remember a saga that a command has written."""
+    def add(self, written: Saga | Write, version: int) -> None:
+        """Remember a saga that a command has written, or the write of a merged signal."""
+        saga = _saga_of(written)
         if len(saga.intents) >= MIN_INTENTS and state_bytes(saga) <= RECENT_SAGAS_BYTES:
-            self._versions[saga.id] = self._versions.get(saga.id, {}) | {version: saga}
+            self._versions[saga.id] = self._versions.get(saga.id, {}) | {version: written}
             self._trim(self._versions.get(saga.id, {}))
 
     def update(self, saga: Saga, version: int) -> None:
@@ -55,7 +63,7 @@ class RecentSagas:
 
     def complete(self, head: StoredSaga) -> StoredSaga | None:
         """Add the other rows to a saga of which only its own row was loaded, if they are known."""
-        known = self._versions.get(head.saga.id, {}).get(head.version)
+        known = _rows_at(self._versions.get(head.saga.id, {}), head.version)
         if known is None or known.updated_time != head.saga.updated_time:  # a restored backup repeats versions
             return None
         saga = replace(
@@ -64,12 +72,37 @@ class RecentSagas:
         return replace(head, saga=saga)
 
     @staticmethod
-    def _trim(versions: dict[int, Saga]) -> None:
+    def _trim(versions: _Versions) -> None:
         if len(versions) > VERSIONS_KEPT:
             first_added = next(iter(versions))
             del versions[first_added]
 
 
-def _size_bytes(versions: dict[int, Saga]) -> int:
+def _rows_at(versions: _Versions, version: int) -> Saga | None:
+    """Return a saga that has the steps, intents and dead letters of a version, if they are known."""
+    written = versions.get(version)
+    if not isinstance(written, Write):
+        return written
+
+    (signal,) = written.intents
+    (step,) = written.steps
+    previous = _rows_at(versions, version - 1)
+    # A resent write reports the saga's current version, although an earlier one already has its signal.
+    if previous is None or step.name in previous.plan.by_name:
+        return None
+
+    assert isinstance(previous.plan, ClientPlan)
+    plan = previous.plan.extended([replace(step, position=len(previous.plan.added))])
+    intents = previous.intents.updated({key_of(signal): signal})
+    merged = replace(previous, plan=plan, intents=intents)
+    versions[version] = merged
+    return merged
+
+
+def _saga_of(written: Saga | Write) -> Saga:
+    return written.saga if isinstance(written, Write) else written
+
+
+def _size_bytes(versions: _Versions) -> int:
     last_added = next(reversed(versions.values()))
-    return state_bytes(last_added)
+    return state_bytes(_saga_of(last_added))

@@ -5,11 +5,16 @@ import sqlite3
 from contextlib import AsyncExitStack, closing, suppress
 
 import pytest
+from msgspec.structs import replace
 
 from amends import NoReplyError, ReplyTimeoutError, SagaClient, SignalRefusedError, SyncSagaClient
+from amends.participant._runs.inbox import Inbox
 from amends.v1.operator_service_pb2 import ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2 import WaitSagaRequest
+from amends_coordinator.ledger.sql import decode
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.recent_sagas import MIN_INTENTS
 from tests.support.release import migrate
 from tests.support.scenarios import questions
 from tests.support.scenarios.coordinator import in_process_coordinator
@@ -69,6 +74,50 @@ async def test_200_questions_get_their_own_answers_through_kills_and_repeats(pos
     assert sorted(sold) == sorted(guest for guest in GUESTS if guest.startswith("guest"))
     tickets = {guest: Ticket(guest, number, "canary") for number, guest in enumerate(sold, start=1)}
     assert answers == [tickets.get(guest, f"not for {guest}") for guest in GUESTS]
+
+
+@pytest.mark.parametrize("count", [3, 30])
+async def test_merged_signals_need_no_read_of_the_other_rows(tmp_path, monkeypatch, count):
+    """S11: the rows that a load takes from memory equal the stored ones, also after a resent write."""
+    decoded = []
+    merges = []
+    decode_intent = decode._intent
+    append_command = SqlLedger.append_command
+
+    async def merging(ledger, write, audit):
+        # The signal looks as if it was decided two versions ago, when the next step had another position.
+        steps = tuple(replace(step, position=1) for step in write.steps)
+        merges.append((ledger, replace(write, seen_version=write.seen_version - 2, steps=steps), audit))
+        return await append_command(*merges[-1])
+
+    async def stay_alive(*_arguments):
+        is_live.set()
+        await asyncio.Event().wait()
+
+    is_live = asyncio.Event()
+    monkeypatch.setattr(Inbox, "receive", stay_alive)
+    monkeypatch.setattr("amends.participant._runs.run.RUN_IDLE_TIMEOUT_S", 400)
+    async with in_process_coordinator(tmp_path) as node, box_office(node.address):
+        handle = await node.client.start(sell(), saga_id="s")
+        await is_live.wait()
+        monkeypatch.setattr(SqlLedger, "append_command", merging)
+        for guest in GUESTS[:MIN_INTENTS]:
+            await handle.signal(buy, guest, event_id=guest)
+
+        monkeypatch.setattr(decode, "_intent", lambda row: decoded.append(row) or decode_intent(row))
+        for guest in GUESTS[-count:]:
+            await handle.signal(buy, guest, event_id=guest)
+        assert len(decoded) <= 200  # A load may overtake the reply to a write, and then reads every row.
+
+        ledger, _, _ = merges[-1]
+        remembered = await ledger.load("s")
+        await append_command(*merges[-2])
+        after_resend = await ledger.load("s")
+        stored = (await ledger._load(["s"]))["s"]
+
+    for loaded in (remembered, after_resend):
+        assert loaded.saga.intents == stored.saga.intents
+        assert list(loaded.saga.plan.added.values()) == list(stored.saga.plan.added.values())
 
 
 async def test_question_that_a_restore_has_lost_does_not_get_the_next_ones_reply(tmp_path):
