@@ -90,6 +90,7 @@ async def test_a_starter_cannot_drive_a_function_and_gets_only_its_output_unmask
                     sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN)),
                     sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN, suspension={"outcome_count": 1})),
                     sagas.KeepSagaAlive(POLL),
+                    sagas.KeepSagaAlive(pb.KeepSagaAliveRequest(**RUN, after_outcome_count=0)),
                     sagas.EndRun(pb.EndRunRequest(**RUN, output=packed(StoreResponse()))),
                 ):
                     assert (await refused(call)).reason == "PERMISSION_DENIED"

@@ -53,6 +53,13 @@ class Coordinator(Protocol):
         """Record a step unless it is known. Return its outcome, or None if it has none yet. Safe to repeat."""
         ...
 
+    async def ended_steps(self, outcome_count: int, /) -> list[str] | None:
+        """Long-poll for outcomes beyond this count, and return the names of their steps.
+
+        None means that each call must ask for itself: the saga rolls back, or the node has release 0.8.0 or earlier.
+        """
+        ...
+
     async def add_patch(self, patch: Patch, /) -> None:
         """Store a marker. Safe to repeat."""
 

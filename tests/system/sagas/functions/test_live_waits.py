@@ -69,6 +69,24 @@ async def test_function_reacts_through_a_node_that_does_not_own_it(signal_after,
     assert relayed >= {("cancelled", "RunRejection"), ("paid", "receipt")}
 
 
+async def test_shared_poll_sees_an_outcome_that_another_node_records(relayed, postgres_ledger, tmp_path, monkeypatch):
+    monkeypatch.setattr("amends.participant._runs.calls.DIRECT_POLLS", 0)
+    monkeypatch.setattr("amends.participant._runs.calls.STEP_WAIT_S", 60)
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as owner,
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as other,
+        races.serving_steps(owner.address),
+    ):
+        async with serving("functions", races.functions, owner.address):
+            await start_blocked(owner.client, races.cancellable, "order", "pack")
+
+        async with serving("functions", races.functions, other.address):
+            await eventually(lambda: ("order", "KeepAlive") in relayed, what="the other node serves a poll")
+            races.open_gates()
+            await called("order", "charge")
+            assert ("order", "Suspension") not in relayed
+
+
 @pytest.mark.exhaustive
 async def test_killed_worker_does_not_delay_the_reaction_until_the_step_ends(postgres_ledger, tmp_path):
     async with (

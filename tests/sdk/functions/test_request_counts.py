@@ -1,0 +1,213 @@
+"""The requests and the runs of a function grow no faster than its steps, however long those steps wait."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from amends import Committed, Compensated, RunningSaga, Signal, TryLater
+from amends._client.transport import Transport
+from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_service_pb2 import EndRunRequest, ExecuteStepRequest, GetSagaHistoryRequest, KeepSagaAliveRequest
+from tests.sdk.functions.shop import SECOND, Item, at, now_s, on_virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+at_two_sizes = pytest.mark.parametrize("count", [6, pytest.param(60, marks=pytest.mark.slow)])
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """Count the requests of runs by their type."""
+    counts = Counter()
+    call_once = Transport.call_once
+
+    def counting(self, rpc, request, **options):
+        if isinstance(request, ExecuteStepRequest | KeepSagaAliveRequest | GetSagaHistoryRequest | EndRunRequest):
+            counts[type(request)] += 1
+        return call_once(self, rpc, request, **options)
+
+    monkeypatch.setattr(Transport, "call_once", counting)
+    return counts
+
+
+@at_two_sizes
+@pytest.mark.parametrize("limit", [{"rate": 0.5}, {"concurrency": 1}, {}], ids=["rate", "concurrency", "outage"])
+@on_virtual_time
+async def test_gather_over_waiting_steps_sends_a_few_requests_per_step(shop, requests, limit, count):
+    @shop.service.step(**limit)
+    async def send(number: int) -> int:
+        if not limit and now_s() < 2 * (count - number):
+            raise TryLater("down", retry_after=(2 * (count - number) - now_s()) * SECOND)
+        await asyncio.sleep(2)
+        return number
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, _item: Item) -> list[int]:
+        return await asyncio.gather(*(saga.retriable(f"send_{number}", send(number)) for number in range(count)))
+
+    result = await shop.run(flow)
+
+    assert result.output == list(range(count))
+    assert requests.total() <= 7 * count
+    assert requests[GetSagaHistoryRequest] <= 10
+
+
+@pytest.mark.slow
+@on_virtual_time
+async def test_run_that_stays_for_many_calls_publishes_its_status_and_ends_once_they_stall(shop):
+    @shop.saga()
+    async def flow(saga: RunningSaga, _item: Item) -> None:
+        steps = (saga.call(f"do_{number}", shop.do("tea", 10 + number if number < 8 else 60)) for number in range(60))
+        for done_count, task in enumerate(list(map(asyncio.create_task, steps)), start=1):
+            await task
+            saga.set_status(f"{done_count} done")
+
+    async with shop.started(flow) as handle:
+        await at(24)
+        staying = await handle.get()
+        assert not staying.suspended
+        assert staying.status == "8 done"
+
+        await at(30)
+        assert (await handle.get()).suspended
+
+
+@at_two_sizes
+@on_virtual_time
+async def test_held_steps_share_one_poll_while_short_sleeps_keep_their_run_alive(shop, requests, count):
+    @shop.saga()
+    async def flow(saga: RunningSaga, _item: Item) -> None:
+        await saga.sleep("first", 2 * SECOND)
+        steps = asyncio.gather(*(saga.call(f"do_{number}", shop.do("tea")) for number in range(count)))
+        for number in range(count):
+            await saga.sleep(f"tick_{number}", 2 * SECOND)
+        await steps
+
+    hold = {"scope": Hold.SCOPE_EVERYTHING, "reason": "test"}
+    async with shop.started(flow) as handle:
+        operator = OperatorServiceStub(shop.rehearsal.channel)
+        await at(1)
+        await operator.PlaceHold(PlaceHoldRequest(**hold))
+        await at(2 * count)
+        assert not shop.log
+
+        await operator.ReleaseHold(ReleaseHoldRequest(**hold))
+        assert isinstance(await shop.end(handle), Committed)
+    assert requests[ExecuteStepRequest] <= 4 * count
+
+
+@at_two_sizes
+@on_virtual_time
+async def test_replays_do_not_repeat_the_cancellations_of_calls_in_flight(shop, requests, count):
+    @shop.service.step(read_only=True)
+    async def quote(number: int) -> None:
+        await asyncio.sleep(10 + 2 * number)
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, _item: Item) -> None:
+        quotes = [asyncio.create_task(saga.call(f"quote_{number}", quote(number))) for number in range(count)]
+        await saga.sleep("patience", SECOND)
+        for task in quotes:
+            task.cancel()
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert requests[ExecuteStepRequest] <= 6 * count
+
+
+@at_two_sizes
+@on_virtual_time
+async def test_functions_send_nothing_between_the_attempts_of_a_failing_step(shop, requests, count):
+    @shop.service.step
+    async def charge(item: Item) -> None:
+        raise TryLater("down")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("pay", charge(item))
+
+    async with shop.started(flow):
+        for _ in range(count - 1):
+            await shop.rehearsal.client.start(flow, Item())
+        await at(30)
+        assert requests == {ExecuteStepRequest: count, EndRunRequest: count}
+
+
+@at_two_sizes
+@on_virtual_time
+async def test_one_run_answers_a_burst_of_questions(shop, requests, count):
+    double = Signal("double", int, reply=int)
+
+    @shop.saga(signals=[double])
+    async def flow(saga: RunningSaga, _item: Item) -> None:
+        while True:
+            event = await saga.receive(double)
+            await saga.reply(event, 2 * event.value)
+
+    async with shop.started(flow) as handle:
+        await at(1)
+        answers = await asyncio.gather(*(handle.ask(double, number, event_id=str(number)) for number in range(count)))
+
+    assert answers == list(range(0, 2 * count, 2))
+    assert requests[GetSagaHistoryRequest] == 1
+
+
+@pytest.fixture(params=["new_node", "older_node"])
+def _on_each_node(request, monkeypatch):
+    """A node of release 0.8.0 does not know the field of the shared poll."""
+    call_once = Transport.call_once
+
+    def without_field(self, rpc, message, **options):
+        if isinstance(message, KeepSagaAliveRequest):
+            message.ClearField("after_outcome_count")
+        return call_once(self, rpc, message, **options)
+
+    if request.param == "older_node":
+        monkeypatch.setattr(Transport, "call_once", without_field)
+
+
+@pytest.mark.usefixtures("_on_each_node")
+@on_virtual_time
+async def test_function_sees_each_call_and_compensation_end_without_delay(shop):
+    seen_s = {}
+
+    @shop.service.step
+    async def book(number: int) -> None:
+        await asyncio.sleep(30 - 3 * number)
+
+    @book.compensate
+    async def unbook(number: int) -> None:
+        await asyncio.sleep(8)
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, _item: Item) -> None:
+        async def book_and_undo(number):
+            await saga.call(f"book_{number}", book(number))
+            await saga.compensate(f"book_{number}")
+            seen_s.setdefault(number, now_s())
+
+        await asyncio.gather(*map(book_and_undo, range(8)))
+
+    assert isinstance(await shop.run(flow), Committed)
+    assert seen_s == pytest.approx({number: 38 - 3 * number for number in range(8)}, abs=0.5)
+
+
+@pytest.mark.usefixtures("_on_each_node")
+@on_virtual_time
+async def test_abort_ends_a_run_whose_calls_all_wait_for_the_shared_poll(shop, monkeypatch):
+    monkeypatch.setattr("amends.participant._runs.calls.DIRECT_POLLS", 0)
+    run_ends_s = []
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, _item: Item) -> None:
+        try:
+            await asyncio.gather(saga.call("tea", shop.do("tea", 10)), saga.call("cake", shop.do("cake", 60)))
+        finally:
+            run_ends_s.append(now_s())
+
+    async with shop.started(flow) as handle:
+        await at(12)
+        await handle.abort("test")
+        assert isinstance(await shop.end(handle), Compensated)
+    assert run_ends_s[-1] == pytest.approx(12, abs=0.5)
