@@ -6,12 +6,14 @@ limit are still made. So the call reaches the same limit at about the same time,
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from msgspec import structs
 
 from amends_coordinator.core.budget import sent_us
+from amends_coordinator.core.future_times import SKEW_US
 from amends_coordinator.core.model.answer import AttemptResult
 
 if TYPE_CHECKING:
@@ -37,6 +39,12 @@ def with_skipped_retries(draft: Draft, intent: Intent, answer: AttemptResult, ch
         return charged  # A requested delay has outlasted the budget, so only one attempt is left.
     if charged.delay_us < retry.maximum_delay_us // 2:
         return charged  # The backoff is still doubling, so later attempts would take longer than this one.
+
+    # If the saga is loaded during a skip, as for a client's heartbeat, `future_times` ends that backoff early. More
+    # skips would then spend the budget of a call that recovers in time.
+    was_cut_short = intent.spent_us + intent.unsent_us > draft.at.now - intent.created_time + SKEW_US
+    if was_cut_short and math.isfinite(answer.repeats_for_us):
+        return charged
 
     period_us = sent_us(intent, draft.at) + charged.delay_us
     spent_us = charged.spent_us - intent.spent_us

@@ -474,6 +474,7 @@ class _Client(RehearsedClient):
 
     async def __aenter__(self) -> SagaClient:
         self._transport = _InterceptedTransport(self._timeouts, self._in_process_channel, self._runner)
+        self._transport.notices.max_tick_s = self._timeouts.long_poll_s
         return self
 
 

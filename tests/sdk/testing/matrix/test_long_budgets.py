@@ -37,10 +37,16 @@ class Vendor:
         async def trip(saga: RunningSaga, name: str) -> None:
             await saga.call(book(name), compensation_retry=retry)
 
+        async def program(client, world):
+            async with client.open("trip", saga_timeout=30 * DAY) as saga:
+                await saga.call("book", book("Oslo"))
+
         declared = Saga("trip", input=Empty, timeout=30 * DAY)
         declared.step("book", book("Oslo"), compensation_retry=retry)
         if form == "function":
             self.matrix = FaultMatrix(trip("Oslo"), world=self.opened)
+        elif form == "program":
+            self.matrix = FaultMatrix.client_driven(program, world=self.opened, name="trip")
         else:
             self.matrix = FaultMatrix(declared, input=Empty(), world=self.opened)
 
@@ -107,3 +113,9 @@ def test_handler_that_fails_by_itself_can_recover_late_in_its_budget():
 
     assert result.end == "COMMITTED"
     assert len(vendor.times_s) < 130
+
+
+def test_heartbeats_that_end_a_skip_do_not_spend_the_budget():
+    vendor = Vendor(Retry(total_timeout=400 * SECOND, maximum_delay=SECOND), form="program", down_s=300)
+
+    assert vendor.run("no-fault").end == "COMMITTED"
