@@ -73,8 +73,8 @@ class ExceptionReporter:
         with self._lock:
             if not self._omitted or (now_s < self._next_summary_s and not is_final):
                 return
-            omitted = self._omitted
-            self._omitted = Counter()
+            omitted = self._omitted.copy()
+            self._omitted.clear()
             self._next_summary_s = now_s + SUMMARY_INTERVAL_S
 
         for (source, name), count in omitted.items():
