@@ -12,8 +12,10 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from amends.testing._matrix.cases import FaultCase
+    from amends.testing._matrix.django_worlds import django_world
     from amends.testing._matrix.matrix import FaultMatrix, MatrixCase
     from amends.testing._matrix.report import FaultMatrixFailure, Result
+    from amends.testing._matrix.summary import summarize
     from amends.testing._matrix.webhooks import Webhook
     from amends.testing._matrix.world import ConcurrentWorld, End, Scenario, Trait, World
     from amends.testing._points.markers import failure_point, with_failure_points
@@ -87,10 +89,12 @@ __all__ = [
     "WriteSite",
     "Written",
     "WrongLoopError",
+    "django_world",
     "failure_point",
     "held",
     "monotonic",
     "run",
+    "summarize",
     "with_failure_points",
 ]
 
@@ -100,7 +104,9 @@ _MODULES = (
     "amends.testing._runtime.fault",
     "amends.testing._runtime.journal",
     "amends.testing._matrix.world",
+    "amends.testing._matrix.django_worlds",
     "amends.testing._matrix.report",
+    "amends.testing._matrix.summary",
     "amends.testing._runtime.rehearsal",
     "amends.testing._matrix.cases",
     "amends.testing._matrix.webhooks",

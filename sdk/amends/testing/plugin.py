@@ -5,13 +5,16 @@ pytest loads this module wherever the SDK is installed, so it imports the SDK on
 
 from __future__ import annotations
 
+import os
 import shlex
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TextIO
 
 import pytest
+
+from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator
@@ -30,11 +33,16 @@ HARMLESS_FIXTURES = frozenset({FIXTURE, "request", "event_loop_policy"})
 UNMET = "fault_matrix_unmet"
 NOT_RUN = "fault_matrix_not_run"
 WARNING = "fault_matrix_warning"
+ACCEPTED = "fault_matrix_accepted"
+FAILURE = "fault_matrix_failure"
 
 STATUSES = ("passed", "skipped", "failed", "xfailed", "xpassed")
 
 OMISSIONS = pytest.StashKey["dict[MatrixCase, str]"]()
 """For the first case of each matrix of a test, what the marker leaves out."""
+
+TERMINAL = pytest.StashKey[TextIO]()
+"""A copy of standard error that pytest does not capture. An xdist worker shares it with the main process."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -51,8 +59,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker."""
+    """Register the marker, and open the stream for progress lines."""
     config.stash[OMISSIONS] = {}
+    with suppress(OSError):  # The process may have no standard error.
+        config.stash[TERMINAL] = os.fdopen(os.dup(2), "w", errors="replace")
+        config.add_cleanup(config.stash[TERMINAL].close)
     config.addinivalue_line(
         "markers",
         f"{MARK}(*matrices, sample=False, every=1): run this test once per case of each FaultMatrix, of its sample, "
@@ -86,7 +97,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     arguments = metafunc.config.args
     ids = {argument.partition(f"::{test}[")[2].removesuffix("]") for argument in arguments} - {""}
     named = [] if has_fixtures else list(_named_cases(selections, ids, options.fault_seed))
-    if all(argument.endswith("]") and "::" in argument for argument in arguments) and len(named) == len(ids):
+    has_only_ids = all(argument.endswith("]") and "::" in argument for argument in arguments)
+    if has_only_ids and len(named) == len(ids):
         if named:  # Otherwise the command line names only other tests.
             metafunc.parametrize(FIXTURE, named, ids=[case.case.name for case in named])
         return
@@ -94,6 +106,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     cases: list[MatrixCase] = []
     for matrix, marked in selections.items():
         selection = Selection() if options.fault_all else marked
+        _show_progress(matrix, metafunc.config)
         listed = matrix.cases(discover=not has_fixtures)
         selected = [
             MatrixCase(matrix, case, seed=options.fault_seed, unmet=pytest.skip, verify_reset=has_fixtures)
@@ -105,8 +118,33 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         cases += selected
 
     selected_names = {case.case.name for case in cases}
+    if has_fixtures and has_only_ids:
+        # pytest numbers the equal ids of two matrices.
+        unlisted = {name for name in ids if name.rstrip("0123456789") not in selected_names}
+        named = list(_postponed_cases(selections, unlisted, options.fault_seed))
     cases += [case for case in named if case.case.name not in selected_names]
     metafunc.parametrize(FIXTURE, cases, ids=[case.case.name for case in cases])
+
+
+def _show_progress(matrix: AnyMatrix, config: pytest.Config) -> None:
+    from amends.testing._matrix.summary import ProgressLines
+
+    if TERMINAL in config.stash:
+        matrix.on_progress = ProgressLines(config.stash[TERMINAL])
+
+
+def _postponed_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int) -> Iterator[MatrixCase]:
+    """Yield a case for each name. It is looked up when its test runs, because the world needs the fixtures."""
+    from amends.testing._matrix.matrix import MatrixCase
+    from amends.testing._matrix.selection import LATE_DISCOVERY
+
+    for matrix in matrices:
+        prefix = f"{matrix.saga.name}/"
+        late: Any = matrix.case(prefix + LATE_DISCOVERY)
+        for name in sorted(names):
+            if name.startswith(prefix) and LATE_DISCOVERY not in name:
+                case = replace(late, fault=name.removeprefix(prefix), only=name)
+                yield MatrixCase(matrix, case, seed=seed, unmet=pytest.skip)
 
 
 def _named_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int) -> Iterator[MatrixCase]:
@@ -177,7 +215,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
     if isinstance(case.case, LateCases):
         # Without the case's name, all parts of one test have the same id, and so share one discovery.
         test = pyfuncitem.nodeid.replace(case.case.name, "")
-        case.case = replace(case.case, test=test, only=pyfuncitem.config.option.fault_case)
+        case.case = replace(case.case, test=test, only=pyfuncitem.config.option.fault_case or case.case.only)
+    _show_progress(case.matrix, pyfuncitem.config)
 
     outcome = yield
     if not case.was_run and outcome.excinfo is None:
@@ -187,13 +226,21 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pluggy.Result[pytest.TestReport], None]:
-    """Drop the captured output of a failed `discovered-cases`, because nearly all of it is from cases that passed."""
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pluggy.Result[pytest.TestReport], None]:
+    """Attach a test's failed cases to its report, unless it has failed for another reason."""
     report = (yield).get_result()
     case = _case_of(item) if report.failed and isinstance(item, pytest.Function) else None
-    if case is None or case.result is None or item.config.option.fault_case:
+    if case is None or case.result is None:
         return
-    if case.result.case.name != case.case.name:
+
+    from amends.testing._matrix.matrix import failures_of
+    from amends.testing._matrix.report import FaultMatrixFailure
+
+    if call.excinfo and call.excinfo.errisinstance(FaultMatrixFailure):
+        report.user_properties.extend((FAILURE, tuple(failure)) for failure in failures_of(case, case.result))
+    if case.result.parts:  # Nearly all of the captured output is from cases that passed.
         report.sections.clear()
 
 
@@ -205,39 +252,71 @@ def _notes_of(item: pytest.Function, case: MatrixCase) -> Iterator[tuple[str, st
 
     yield from ((WARNING, f"warning: {warning}") for warning in result.warnings)
     yield from ((NOT_RUN, f"{test}: {note}") for note in (*result.notes, result.skip_reason) if note)
+    yield from ((ACCEPTED, step) for part in result.parts or (result,) for step in part.accepted_steps)
     if result.consistent and not (result.met or result.skip_reason):
         yield UNMET, case.case.name
 
     omissions = item.config.stash[OMISSIONS]
     if omissions.get(case):
         yield NOT_RUN, f"{test}: {case.case.saga} {omissions[case]}"
-    # Only the first case of a matrix is a key, so the notes on the whole matrix are computed once.
-    if case in omissions and result.consistent:
+    # These notes need the search for all cases. With fixtures, only `discovered-cases` has paid for that.
+    was_listed = case in omissions and HARMLESS_FIXTURES.issuperset(item.fixturenames)
+    if result.parts or (was_listed and result.consistent):
         yield from ((NOT_RUN, f"{test}: {limit}") for limit in case.matrix.limits_reached())
         if missing := case.matrix.not_run():
             yield NOT_RUN, f"no case of {test} runs: {', '.join(missing)}"
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Count the cases whose fault never fired, and list what the cases leave out and each warning once."""
+@pytest.hookimpl(hookwrapper=True, tryfirst=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None, object, None]:
+    """After pytest's own summary, print the findings, what the cases leave out, and each warning once."""
     stats = terminalreporter.stats
-    reports = (report for status in STATUSES for report in stats.get(status, ()))
-    notes = [note for report in reports for note in getattr(report, "user_properties", ())]
-    lines = sorted({text for name, text in notes if name in (NOT_RUN, WARNING)})
-    if unmet := [text for name, text in notes if name == UNMET]:
-        lines.insert(0, f"{len(unmet)} skipped because the fault was never triggered")
+    lines = _take_findings(stats.get("failed", ()))
+    yield
+
+    reports = [report for status in STATUSES for report in stats.get(status, ())]
+    if unmet := _values_of(UNMET, reports):
+        lines.append(f"{len(unmet)} skipped because the fault was never triggered")
+    lines += sorted(set(_values_of(NOT_RUN, reports)))
+    if accepted := _values_of(ACCEPTED, reports):
+        from amends.testing._matrix.summary import accepted_lines
+
+        lines += accepted_lines(accepted)
 
     failures = (*stats.get("failed", ()), *stats.get("error", ()))
     worker_count = terminalreporter.config.getoption("numprocesses", None)
     if worker_count and any(_concerns_a_matrix(report) for report in failures):
-        from amends.testing._matrix.advice import SHARED_DATABASE
-
         lines.append(SHARED_DATABASE)
 
     if lines:
         terminalreporter.section("fault matrix")
-    for line in lines:
-        terminalreporter.line(line)
+        terminalreporter.line("\n".join(lines))
+    if warnings := sorted(set(_values_of(WARNING, reports))):
+        terminalreporter.section(WARNINGS_TITLE, yellow=True, bold=True)
+        terminalreporter.line("\n".join(warnings), yellow=True)
+
+
+def _take_findings(failed: Iterable[pytest.TestReport]) -> list[str]:
+    """Return a report for each cause, and shorten those of the tests. A JUnit file has already got them in full."""
+    reports = [report for report in failed if _values_of(FAILURE, [report])]
+    if not reports:
+        return []
+
+    from amends.testing._matrix.summary import FailedCase, finding_lines
+
+    failures: list[FailedCase] = []
+    for report in reports:
+        own = [FailedCase(*values) for values in _values_of(FAILURE, [report])]
+        titles = {failure.cause: failure.title for failure in own}
+        report.longrepr = "\n".join(titles.values())
+        if len(reports) > 1:
+            report.sections.clear()
+        failures += own
+    return list(finding_lines(failures))
+
+
+def _values_of(name: str, reports: Iterable[object]) -> list[Any]:
+    return [value for report in reports for key, value in getattr(report, "user_properties", ()) if key == name]
 
 
 def _concerns_a_matrix(report: pytest.TestReport | pytest.CollectReport) -> bool:

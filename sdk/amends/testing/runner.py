@@ -2,7 +2,8 @@
 
     python -m amends.testing my_tests:ORDER --case order/reserve/action/reply-lost --seed 7
 
-Prints progress, each failed case and a summary. Exits with 0 if all cases pass, 1 if any fails, and 2 on a usage error.
+Prints progress, one report for each cause of failure, and a summary.
+Exits with 0 if all cases pass, 1 if any fails, and 2 on a usage error.
 It also exits with 1 if a matrix skips every case, unless `--case` named the cases.
 """
 
@@ -16,29 +17,29 @@ import os
 import shlex
 import sys
 import time
-import traceback
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from amends._shared.inputs import clean
 from amends._shared.modules import is_existing_file, is_path, module_name, split_reference
-from amends.testing._matrix.advice import SHARED_DATABASE
+from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
+from amends.testing._matrix.cases import baseline_of
 from amends.testing._matrix.matrix import NOT_RESET, AnyMatrix, is_matrix
+from amends.testing._matrix.report import error_result
 from amends.testing._matrix.selection import Selection
+from amends.testing._matrix.summary import FailedCase, ProgressLines, accepted_lines, failed_case, finding_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from amends.testing._matrix.cases import FaultCase
 
-SHOW_EVERY = 25
-
 FAILS_WITHOUT_FAULT = (
-    "fails, and so does a run without its fault. Run `no-fault`; if it passes, the world keeps old data"
+    "the case fails, and so does a run without its fault. Run `no-fault`; if it passes, the world keeps old data"
 )
 
 
@@ -63,9 +64,11 @@ class JobResult:
 
     consistent: bool
     met: bool
-    text: str
-    warnings: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
+    skip_reason: str
+    warnings: tuple[str, ...]
+    notes: tuple[str, ...]
+    accepted_steps: tuple[str, ...]
+    failures: list[FailedCase]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -84,6 +87,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     selection = Selection(sample=options.sample)
     jobs: list[Job] = []
     for import_path in options.matrix:
+        matrices[import_path].on_progress = ProgressLines(sys.stderr)
         cases = named_cases[import_path] or selection.of(matrices[import_path].cases())
         jobs += [Job(import_path, case.name, options.seed) for case in cases]
 
@@ -91,6 +95,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     job_results = _with_progress(_run_jobs(jobs, options.workers), len(jobs))
     results = list(zip(jobs, job_results, strict=True))
 
+    for line in finding_lines([failure for _, result in results for failure in result.failures]):
+        _print(line)
     _print_notes(results)
     if not options.case:
         for import_path, matrix in matrices.items():
@@ -103,6 +109,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _print(f"{import_path}: every case was skipped, so this run proves nothing")
     if options.workers > 1 and passed_count < len(judged):
         _print(SHARED_DATABASE)
+    if warnings := sorted({f"warning: {warning}" for _, result in results for warning in result.warnings}):
+        _print("\n".join(("", f" {WARNINGS_TITLE} ".center(80, "="), *warnings, "")))
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={passed_count}")
 
@@ -126,15 +134,15 @@ def _print_omissions(import_path: str, matrix: AnyMatrix, *, is_sample: bool) ->
 
 def _print_notes(results: Sequence[tuple[Job, JobResult]]) -> None:
     passed = [(job, result) for job, result in results if result.consistent]
-    if unmet := [job.case for job, result in passed if not (result.met or result.text)]:
+    if unmet := [job.case for job, result in passed if not (result.met or result.skip_reason)]:
         _print(f"{len(unmet)} skipped because the fault was never triggered: {', '.join(unmet)}")
-    skip_reasons = Counter(result.text for _, result in passed if result.text)
+    skip_reasons = Counter(result.skip_reason for _, result in passed if result.skip_reason)
     for reason, count in skip_reasons.items():
         _print(f"{count} skipped: {reason}")
     for note in sorted({note for _, result in results for note in result.notes}):
         _print(f"note: {note}")
-    for warning in sorted({warning for _, result in results for warning in result.warnings}):
-        _print(f"warning: {warning}")
+    for line in accepted_lines(step for _, result in results for step in result.accepted_steps):
+        _print(line)
 
 
 def prepare_process() -> None:
@@ -164,12 +172,24 @@ def run_job(job: Job) -> JobResult:
     logging.getLogger().addHandler(logging.NullHandler())  # silence warnings about injected faults
     try:
         result = load(job.import_path).run(job.case, seed=job.seed)
-    except (Exception, SystemExit):  # noqa: BLE001 - report it and run the other cases
-        return JobResult(consistent=False, met=True, text=f"{job.case} could not be run\n{traceback.format_exc()}")
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - report it and run the other cases
+        # A worker may have failed to find the case, so only its name is known.
+        saga, _, fault = job.case.partition("/")
+        result = error_result(replace(baseline_of(saga), fault=fault, story="unknown"), job.seed, error)
     if result.skip_reason == NOT_RESET:  # No fixture can be the cause here.
-        return JobResult(consistent=False, met=True, text=f"{job.case} {FAILS_WITHOUT_FAULT}")
-    text = result.skip_reason if result.consistent else result.report(replay=job.command)
-    return JobResult(result.consistent, result.met, text, result.warnings, result.notes)
+        result = replace(result, findings=(FAILS_WITHOUT_FAULT,))
+
+    failed = [part for part in result.parts or (result,) if not part.consistent]
+    failures = [failed_case(part, replace(job, case=part.case.name).command) for part in failed]
+    return JobResult(
+        result.consistent,
+        result.met,
+        result.skip_reason,
+        result.warnings,
+        result.notes,
+        result.accepted_steps,
+        failures,
+    )
 
 
 def _run_jobs(jobs: Sequence[Job], workers: int) -> Iterator[JobResult]:
@@ -182,13 +202,17 @@ def _run_jobs(jobs: Sequence[Job], workers: int) -> Iterator[JobResult]:
 
 
 def _with_progress(results: Iterable[JobResult], count: int) -> Iterator[JobResult]:
-    wrong = 0
+    show = ProgressLines(sys.stderr)
+    causes: set[str] = set()
+    failed_count = 0
     for number, result in enumerate(results, 1):
-        if not result.consistent:
-            wrong += 1
-            _print(f"{result.text}\n")
-        if number % SHOW_EVERY == 0 and number < count:
-            _print(f"{number} of {count} cases, {wrong} inconsistent")
+        failed_count += not result.consistent
+        if number < count:
+            for failure in result.failures:
+                if failure.cause not in causes:
+                    causes.add(failure.cause)
+                    _print(f"{failure.name} has a new finding in {failure.title}")
+            show(f"{number} of {count} cases, {failed_count} failed")
         yield result
 
 

@@ -156,11 +156,21 @@ def test_pytest_django_runs_a_matrix_and_drops_its_database(django_project, post
         assert not connection.execute("SELECT datname FROM pg_database WHERE datname LIKE 'test_test_%'").fetchall()
 
 
+def test_django_world_refuses_to_empty_a_real_database(django_project):
+    django_project.write(
+        "real.py",
+        "import django\nfrom django.conf import settings\n"
+        "settings.configure(INSTALLED_APPS=['amends.django', 'orders'], "
+        "DATABASES={'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'shop.db'}})\n"
+        "django.setup()\nfrom test_orders import CHECKOUT\n",
+    )
+    output = django_project.run("python -m amends.testing real:CHECKOUT --case checkout/no-fault", status=1)
+    assert "would empty 'shop.db', which is not a test database" in output
+
+
 def test_orm_call_on_the_event_loop_points_to_the_recipe(django_project):
     tests = named_files(PAGE)["test_orders.py"]
-    django_project.write(
-        "test_orders.py", tests.replace("await in_thread(Order.objects.count)", "Order.objects.count()")
-    )
+    django_project.write("test_orders.py", tests.replace("def check", "async def check"))
     output = django_project.run("python -m pytest test_orders.py -k no-fault", status=1)
     assert "SynchronousOnlyOperation" in output
     assert "test-suites.md#pytest-django" in output

@@ -11,12 +11,14 @@ if TYPE_CHECKING:
 
 RECIPES = "docs/reference/test-suites.md"
 
+WARNINGS_TITLE = "fault matrix warnings: likely bugs that fail no case"
+
 OWN_LOOP = (
     "Each run has its own event loop, and a pool keeps the connections of an earlier one. End the world with "
     f"`await engine.dispose()`. See {RECIPES}#a-module-level-async-engine"
 )
 DJANGO = (
-    "A world runs on an event loop. Call Django's ORM in a thread that then closes its connections, and mark the test "
+    "A world runs on an event loop. Open it with `amends.testing.django_world`, write `def check`, and mark the test "
     f"`django_db(transaction=True)`. See {RECIPES}#pytest-django"
 )
 CLOCK = "A `def` step runs in a thread, without an event loop. For a fake's clock, use `amends.testing.monotonic()`."
@@ -43,11 +45,25 @@ LATE_EVENT = (
     "function is still working. Refund a payment on SignalNotExpectedError and in a rollback, and make the refund "
     "safe to repeat. See docs/guides/function-waits.md#handle-a-late-payment"
 )
+LATE_REQUEST = (
+    "A request of {steps} arrived after a later call had undone or replaced it, and this failure does not occur "
+    "without it. Only the system that receives it can prevent this. If that system is yours, give the step a barrier. "
+    "If it is a vendor's, only the vendor can refuse the request.\n"
+    "To accept the risk and keep every check, pass accept_late_requests={names} to the matrix. "
+    "See docs/guides/testing.md#accept-a-risk"
+)
+EFFECT_STAYS = (
+    "The step {step} has compensation=False, so its effect stays after a failure. If that is what `check` has found, "
+    "allow it there, give the step a compensation, or move it after the point of no return."
+)
 
 WEBHOOK_ADVICE = {
     "signal-early": (
         "A provider may call before a step has saved the provider's id. Answer an unknown id with an error status, so "
-        "that the event comes again, or send the saga's id to the provider as the reference."
+        "that the event comes again, or send the saga's id to the provider as the reference.\n"
+        "If this is a user's request that your view rightly refuses as too early, nothing is lost. Pass "
+        "may_time_out=True to its Webhook, record the view's answer in the world, and compare it with the data in "
+        "`check`. See docs/guides/testing.md#test-a-users-request"
     ),
     "signal-request-lost": (
         "Answer CoordinatorUnavailableError with 503, also after your own last retry, and mark an event as seen only "

@@ -30,14 +30,17 @@ from amends.testing._matrix.cases import (
 from amends.testing._matrix.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
 from amends.testing._matrix.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
 from amends.testing._matrix.discovery import Recorder
-from amends.testing._matrix.family import known_signals
-from amends.testing._matrix.faults import AllRefused
+from amends.testing._matrix.family import known_signals, path_in
+from amends.testing._matrix.faults import ACTION, AllRefused
 from amends.testing._matrix.function_cases import FunctionCases
+from amends.testing._matrix.invariants import SUCCEEDED, UNKNOWN
 from amends.testing._matrix.keyed_requests import host_names
+from amends.testing._matrix.late_requests import step_names
 from amends.testing._matrix.paths import Explorer
 from amends.testing._matrix.races import open_world, race_of, run_with_races
-from amends.testing._matrix.report import FaultMatrixFailure, Result, merged, stop_text
+from amends.testing._matrix.report import FaultMatrixFailure, Result, error_result, merged, stop_text
 from amends.testing._matrix.selection import LATE_DISCOVERY, LateCases, Selection
+from amends.testing._matrix.summary import FailedCase, cause_of, failed_case, finding_lines
 from amends.testing._matrix.webhooks import uses_webhook
 from amends.testing._matrix.world import (
     MatrixSpec,
@@ -110,6 +113,12 @@ class FaultMatrix(Generic[In, Out]):
         key_conflicts: The hosts of HTTP APIs that answer 409 while an idempotency key is in use, such as
             `["api.stripe.com"]`. A request of `amends.http` that repeats a key there gets cases with that answer.
         saga_id: The saga's id in every case, for a webhook or a step that derives it from your data.
+        accept_late_requests: The names of steps whose vendor cannot refuse a request that arrives after its undo. The
+            matrix drops such a request, runs every check, and counts the case as accepted. A name also covers the other
+            steps that call the same method, and a request that one of them has overtaken.
+
+    Attributes:
+        on_progress: Gets a line of text before each run of a long search for cases, or of `discovered-cases`.
     """
 
     def __init__(  # noqa: PLR0913 - each option has a default and is given by name
@@ -124,6 +133,7 @@ class FaultMatrix(Generic[In, Out]):
         scenarios: Iterable[Scenario[In]] = (),
         key_conflicts: Collection[str] = (),
         saga_id: str = "case",
+        accept_late_requests: Collection[str] = (),
     ) -> None:
         given = saga if isinstance(saga, Call) else input
         if isinstance(saga, Call) or input is NO_INPUT:
@@ -131,6 +141,8 @@ class FaultMatrix(Generic[In, Out]):
 
         self._key_conflicts = host_names(key_conflicts)
         self._saga_id = saga_id
+        self._accepted_steps = step_names(accept_late_requests)
+        self.on_progress: Callable[[str], None] = lambda _status: None
         self.saga = saga
         self.input = kept_input(given)
         self.world = world
@@ -163,6 +175,7 @@ class FaultMatrix(Generic[In, Out]):
         forbid: Collection[Trait] = (),
         scenarios: Iterable[Scenario[Any]] = (),
         key_conflicts: Collection[str] = (),
+        accept_late_requests: Collection[str] = (),
     ) -> FaultMatrix[Any, None]:
         """Create the matrix of a client-driven saga. Its cases also kill the client around each of its requests.
 
@@ -175,8 +188,17 @@ class FaultMatrix(Generic[In, Out]):
             forbid: As for the constructor.
             scenarios: Further programs and worlds, each with its outcome.
             key_conflicts: As for the constructor.
+            accept_late_requests: As for the constructor.
         """
-        return _ProgramMatrix(program, name, world, forbid, scenarios, key_conflicts=key_conflicts)
+        return _ProgramMatrix(
+            program,
+            name,
+            world=world,
+            forbid=forbid,
+            scenarios=scenarios,
+            key_conflicts=key_conflicts,
+            accept_late_requests=accept_late_requests,
+        )
 
     @overload
     @staticmethod
@@ -311,12 +333,14 @@ class FaultMatrix(Generic[In, Out]):
 
         Add a `Scenario` that reaches them. For a client-driven saga, only the steps that some run has sent are known.
         """
-        self.cases()
+        if self._explorer is None:
+            self.cases()
         return () if self._explorer is None else tuple(self._explorer.not_run())
 
     def limits_reached(self) -> tuple[str, ...]:
         """Describe each limit that stopped the search for paths. A `Scenario` can take a path that it left out."""
-        self.cases()
+        if self._explorer is None:
+            self.cases()
         skipped_paths = {} if self._explorer is None else self._explorer.skipped_paths
         return tuple(
             f"the limit of {limit} leaves out paths such as {path}; a Scenario can test them"
@@ -341,7 +365,7 @@ class FaultMatrix(Generic[In, Out]):
             return result
         if result.consistent:
             return replace(result, met=False, skip_reason=NOT_RESET)
-        return replace(result, findings=(*result.findings, NOT_RESET_HINT))
+        return replace(result, findings=(*result.findings, NOT_RESET_HINT), notes=(*result.notes, NOT_RESET_HINT))
 
     def _has_several_runs(self, case: FaultCase) -> bool:
         return isinstance(case, LateCases) or race_of(case) is not None
@@ -359,23 +383,34 @@ class FaultMatrix(Generic[In, Out]):
         return self._run(replace(self._baselines()[0], troubles=troubles), 0)
 
     def _run(self, case: FaultCase, seed: int) -> Result:
-        runs = 0
+        runners: list[CaseRunner] = []
 
-        def run_once(case_to_run: FaultCase) -> Result:
-            nonlocal runs
-            runs += 1
-            return run_case(self._runner(case_to_run, seed), self._spec(case_to_run).world, seed=seed)
+        def run_once(case_to_run: FaultCase, dropped_steps: Collection[str] = ()) -> Result:
+            runner = self._runner(case_to_run, seed)
+            runner.script.late_requests.accepted = self._accepted_steps.union(dropped_steps)
+            runners.append(runner)
+            return run_case(runner, self._spec(case_to_run).world, seed=seed)
 
         if isinstance(case, LateCases):
             result = self._discover_and_run(case, seed)
         else:
             result = run_with_races(case, lambda: run_once(case), seed=seed)
+        if result.consistent:
+            return result
+        has_several_runs = len(runners) > 1 or isinstance(case, LateCases)
 
-        if not result.consistent and (runs > 1 or isinstance(case, LateCases)):
+        # A late request is the cause only if the same failure does not occur without it.
+        if runners and (late_steps := runners[-1].script.late_requests.delivered):
+            with suppress(Exception):  # A world that a fixture resets may not open twice.
+                without = run_with_races(case, lambda: run_once(case, late_steps), seed=seed)
+                if cause_of(without) != cause_of(result):
+                    result = replace(result, late_steps=tuple(sorted(late_steps)))
+
+        if has_several_runs:
             # A world that a fixture resets holds the data of this case's earlier runs. `no-fault` has its own test.
             baseline = next(baseline for baseline in self._baselines() if baseline.scenario == case.scenario)
             if not run_once(baseline).consistent:
-                return replace(result, case=case, findings=(), met=False, skip_reason=NOT_RESET)
+                return replace(result, case=case, findings=(), met=False, skip_reason=NOT_RESET, parts=())
         return result
 
     @cached_property
@@ -409,7 +444,7 @@ class FaultMatrix(Generic[In, Out]):
         )
 
     def _discover_and_run(self, late: LateCases, seed: int) -> Result:
-        """Find and run the cases that `cases` could not list. Return the first failure, if any."""
+        """Find and run the cases that `cases` could not list. The result has each of them in its `parts`."""
         if late.only:
             return self.run(late.only, seed=seed)
 
@@ -417,21 +452,29 @@ class FaultMatrix(Generic[In, Out]):
         if not is_explored and self._explore():
             self._explored_for_test = late.test
 
-        listed = {case.name for case in self._listed_cases}
+        listed = {case.name for case in self._cases_before_discovery()}
         baseline, *others = late.selection.of(self._explored())
         unlisted = [case for case in others if case.name not in listed]
         cases = [baseline, *unlisted[late.part :: late.part_count]]
 
-        results: list[Result] = []
-        for case in cases:
-            result = self.run(case, seed=seed)
-            results.append(result)
-            if not result.consistent:
-                return merged(result, results, f"{late.name} stopped at case {len(results)} of {len(cases)}")
+        results = [self.run(baseline, seed=seed)]
+        if not results[0].consistent:  # Every other case would fail for the same reason.
+            return results[0]
+
+        for case in cases[1:]:
+            failed = [result.case for result in results if not result.consistent]
+            latest = f", most recently {failed[-1]}" if failed else ""
+            self.on_progress(f"{late.name}: {len(results)} of {len(cases)} cases, {len(failed)} failed{latest}")
+            try:
+                results.append(self.run(case, seed=seed))
+            except Exception as error:  # noqa: BLE001 - report it and run the other cases
+                results.append(error_result(case, seed, error))
 
         skipped = [result for result in results if not result.met]
         notes = [f"{late.name} skipped {len(skipped)} of its {len(cases)} cases"] if skipped else []
-        return merged(replace(results[0], case=late), results, *notes)
+        failures = (result for result in results if not result.consistent)
+        shown = next(failures, replace(results[0], case=late))
+        return merged(replace(shown, parts=tuple(results)), results, *notes)
 
     def _explore(self) -> bool:
         """Find the cases of every scenario. Return whether the matrix's own input passes without a fault."""
@@ -495,7 +538,9 @@ class FaultMatrix(Generic[In, Out]):
         return replace(spec, key_conflicts=self._key_conflicts, **changes)
 
     def _record(self, case: FaultCase) -> Record:
+        self.on_progress(f"finding the cases of {case.path}")
         runner = self._runner(case, 0)
+        runner.script.late_requests.accepted = self._accepted_steps
         run_case(runner, self._spec(case).world, seed=0)
         return runner.record()
 
@@ -504,19 +549,8 @@ class FaultMatrix(Generic[In, Out]):
 
 
 class _ProgramMatrix(FaultMatrix[Any, None]):
-    def __init__(
-        self,
-        program: Program,
-        name: str,
-        world: WorldMaker,
-        forbid: Collection[Trait],
-        scenarios: Iterable[Scenario[Any]],
-        *,
-        key_conflicts: Collection[str],
-    ) -> None:
-        super().__init__(
-            Recording(name), input=None, world=world, forbid=forbid, scenarios=scenarios, key_conflicts=key_conflicts
-        )
+    def __init__(self, program: Program, name: str, **options: Any) -> None:
+        super().__init__(Recording(name), input=None, **options)
         self._program = program
         self._fixed_names: set[str] = set()
 
@@ -622,20 +656,29 @@ class MatrixCase:
         """Run the case.
 
         Raises:
-            FaultMatrixFailure: A check failed. The message is the full report.
+            FaultMatrixFailure: A check failed. The message has a full report for each cause.
         """
         __tracebackhide__ = True  # hide this frame from pytest's report
         self.was_run = True
         result = self.matrix.run(self.case, seed=self.seed, verify_reset=self._verify_reset)
         self.result = result
         if not result.consistent:
-            replay = self.replay
-            if isinstance(self.case, LateCases) and replay:
-                replay += f" --fault-case={shlex.quote(result.case.name)}"
-            raise FaultMatrixFailure(result.report(replay=replay))
+            raise FaultMatrixFailure("\n".join(finding_lines(failures_of(self, result))))
         if not result.met and self._unmet is not None:
             self._unmet(result.skip_reason or f"the fault of {self.case.name} was never triggered")
         return result
+
+
+def failures_of(test: MatrixCase, result: Result) -> list[FailedCase]:
+    """Describe each failed case of a test, with its replay command."""
+    failures: list[FailedCase] = []
+    for part in result.parts or (result,):
+        replay = test.replay
+        if isinstance(test.case, LateCases) and replay:
+            replay += f" --fault-case={shlex.quote(part.case.name)}"
+        if not part.consistent:
+            failures.append(failed_case(part, replay))
+    return failures
 
 
 class _VirtualEnvironment:
@@ -680,13 +723,35 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
     warnings: list[str] = []
 
     async def main() -> None:
+        nonlocal warnings
         async with open_world(make_world, runner.script) as (world, rehearsal):
+            warnings = rehearsal.warnings  # The list keeps growing, and a run that raises needs it too.
             await runner.run(_VirtualEnvironment(rehearsal), world)
-        warnings.extend(rehearsal.warnings)
 
     try:
         run(main, seed=seed)
     except (StuckError, FunctionFailedError) as error:
         runner.add_finding(stop_text(error))
     result = runner.result()
-    return replace(result, warnings=(*result.warnings, *warnings))
+    return replace(
+        result,
+        warnings=(*result.warnings, *warnings),
+        accepted_steps=tuple(sorted(runner.script.late_requests.dropped)),
+        kept_steps=_kept_steps(runner.record()) if result.findings else (),
+    )
+
+
+def _kept_steps(record: Record) -> tuple[str, ...]:
+    """See `Result.kept_steps`."""
+    kept: list[str] = []
+    for call in reversed(record.calls):
+        path = path_in(call.step)
+        owner = record.descendants.get(path, record)
+        name = call.step.removeprefix(path)
+        may_have_run = call.direction == ACTION and not {SUCCEEDED, UNKNOWN}.isdisjoint(call.replies)
+        has_failed = record.state != COMMITTED or owner.actions.get(name) != SUCCEEDED
+        steps = (step for step in owner.saga.steps if step.name == name.partition(".")[0])
+        stays = any(step.effect_stays and not step.action.call.method.read_only for step in steps)
+        if may_have_run and has_failed and stays and call.step not in kept:
+            kept.append(call.step)
+    return tuple(kept)

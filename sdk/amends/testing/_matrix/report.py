@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import re
+import sysconfig
 import textwrap
 import traceback
 from dataclasses import dataclass, replace
@@ -13,8 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from amends._shared.saga_functions import LAUNCH_STEP
-from amends.testing._matrix.advice import EFFECT_OUTSIDE_STEP, WEBHOOK_ADVICE, advice_for
+from amends.testing._matrix.advice import EFFECT_OUTSIDE_STEP, EFFECT_STAYS, LATE_REQUEST, WEBHOOK_ADVICE, advice_for
 from amends.testing._matrix.webhooks import WEBHOOK_NOTE
+from amends.testing._matrix.world import checks_in_thread, in_thread
 from amends.testing._runtime.virtual_time import StuckError
 from amends.v1 import saga_pb2
 
@@ -33,6 +35,7 @@ CONTEXT_LINES = 5
 LONGEST_ATTEMPT = 12
 """The most lines of one attempt whose repeats are folded."""
 
+_LIBRARIES = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), str(Path(__file__).parents[2]))
 _TIME_AND_ATTEMPT = re.compile(r"^\s*[\d.]+|#\d+")
 
 
@@ -51,6 +54,10 @@ class Result:
         skip_reason: Why `met` is false, if the cause is not a fault that never fired.
         warnings: Likely bugs, and where the run differed from production, such as a skipped sleep. They fail no case.
         notes: What the case could not test, such as a race that SQLite hides.
+        late_steps: The steps whose late request has caused the findings, as a second run without it has shown.
+        accepted_steps: The steps whose late request was dropped, because they are in `accept_late_requests=`.
+        kept_steps: In a failed case, the steps with `compensation=False` whose effect outlasted a failure, last first.
+        parts: For `discovered-cases`, the result of each case. The other attributes describe the first failure.
     """
 
     case: FaultCase
@@ -62,6 +69,10 @@ class Result:
     skip_reason: str = ""
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    late_steps: tuple[str, ...] = ()
+    accepted_steps: tuple[str, ...] = ()
+    kept_steps: tuple[str, ...] = ()
+    parts: tuple[Result, ...] = ()
 
     @property
     def consistent(self) -> bool:
@@ -85,22 +96,35 @@ class Result:
         rows += [("fault", case.story), ("end", self.end)]
         rows += [("wrong", finding) for finding in self.findings]
         if self.findings:
-            rows += [("advice", advice) for advice in advice_for(f"{self.findings} {self.timeline}")]
-            if case.fault in WEBHOOK_ADVICE and WEBHOOK_NOTE in self.timeline:
-                rows.append(("advice", WEBHOOK_ADVICE[case.fault]))
-        has_only_replays = case.fault in ("no-fault", "replayed") and LAUNCH_STEP in self.timeline
-        if has_only_replays and any(finding.startswith("World.check") for finding in self.findings):
-            rows.append(("advice", EFFECT_OUTSIDE_STEP))
+            rows += [("advice", advice) for advice in self._advice()]
 
         lines = [f"{case.name}: {_count(len(self.findings))} wrong"]
-        lines += [_row(name, text) for name, text in rows]
+        lines += [row(name, text) for name, text in rows]
         lines += [
             f"  timeline, in virtual seconds (seed {self.seed})",
             textwrap.indent("\n".join(_shortened(self.timeline, case)), "  "),
         ]
         if replay:
-            lines.append(_row("replay", replay))
+            lines.append(row("replay", replay))
         return "\n".join(lines)
+
+    def _advice(self) -> Iterator[str]:
+        fault = self.case.fault
+        has_failed_check = any(finding.startswith("World.check") for finding in self.findings)
+        yield from advice_for(f"{self.findings} {self.timeline}")
+
+        if self.late_steps:
+            yield LATE_REQUEST.format(steps=", ".join(self.late_steps), names=list(self.late_steps))
+        elif self.kept_steps and has_failed_check:
+            latest, *earlier = self.kept_steps
+            others = f" The same holds for {', '.join(earlier)}." if earlier else ""
+            yield EFFECT_STAYS.format(step=latest) + others
+
+        if fault in WEBHOOK_ADVICE and WEBHOOK_NOTE in self.timeline:
+            yield WEBHOOK_ADVICE[fault]
+        has_only_replays = fault in ("no-fault", "replayed") and LAUNCH_STEP in self.timeline
+        if has_only_replays and has_failed_check:
+            yield EFFECT_OUTSIDE_STEP
 
 
 class FaultMatrixFailure(AssertionError):
@@ -113,6 +137,12 @@ def merged(result: Result, runs: Sequence[Result], *notes: str) -> Result:
     all_notes = {note for run in runs for note in (*run.notes, run.skip_reason)} | set(notes)
     all_notes -= {"", result.skip_reason}
     return replace(result, warnings=tuple(sorted(warnings)), notes=tuple(sorted(all_notes)))
+
+
+def error_result(case: FaultCase, seed: int, error: BaseException) -> Result:
+    """Return the result of a case that has raised, for example while its world opened."""
+    finding = f"the case could not be run: {error!r}\n{''.join(traceback.format_exception(error))}"
+    return Result(case=case, seed=seed, end="unknown", findings=(finding,), timeline="", met=True)
 
 
 def stop_text(error: Exception) -> str:
@@ -140,7 +170,7 @@ def state_text(saga: saga_pb2.Saga) -> str:
 async def findings_of(check: Callable[[], object], method: str) -> list[str]:
     """Call a world's check, which may be sync, and describe its failure if it has one."""
     try:
-        returned = check()
+        returned = await in_thread(check) if checks_in_thread.get() else check()
         if inspect.isawaitable(returned):
             returned = await returned
     except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
@@ -156,14 +186,12 @@ async def findings_of(check: Callable[[], object], method: str) -> list[str]:
 
 def _check_text(error: BaseException, method: str) -> str:
     """Describe a failure of a world's check, quoting the source line if the error has no message."""
-    frames = traceback.extract_tb(error.__traceback__)
-    innermost = frames[-1] if frames else None
-    check_frame = next((frame for frame in reversed(frames) if frame.name == method), innermost)
-    source_line = ""
-    place = ""
-    if check_frame is not None:
-        source_line = check_frame.line or ""
-        place = f"\n{_relative(check_frame.filename)}:{check_frame.lineno}, in {check_frame.name}"
+    _caller, *frames = traceback.extract_tb(error.__traceback__)
+    start = max((number for number, frame in enumerate(frames) if frame.name == method), default=-1)
+    # A check may leave its assertions to helpers, and only their lines tell two failures apart.
+    shown = [frame for frame in frames[start:] if frame is frames[start] or not frame.filename.startswith(_LIBRARIES)]
+    place = "".join(f"\n{_relative(frame.filename)}:{frame.lineno}, in {frame.name}" for frame in shown)
+    source_line = shown[-1].line if shown else ""
     message = str(error) or source_line or "no message"
     return f"World.{method}: {type(error).__name__}: {message}{place}"
 
@@ -225,7 +253,8 @@ def _repeat_count(events: Sequence[str], start: int, size: int) -> int:
     return count
 
 
-def _row(name: str, text: str) -> str:
+def row(name: str, text: str) -> str:
+    """Format one labelled row of a report."""
     first, *rest = text.splitlines() or [""]
     return "\n".join([f"  {name:<7} {first}", *(f"          {line}" for line in rest)])
 

@@ -16,6 +16,7 @@ from amends.testing._matrix.family import HANDLER, Relative, path_of, with_path
 from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP, Replays
 from amends.testing._matrix.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, ObservedCall
 from amends.testing._matrix.keyed_requests import KeyedRequests
+from amends.testing._matrix.late_requests import LateRequests
 from amends.testing._matrix.outcomes import (
     FALSE_ABSENCE,
     FALSE_REJECTION,
@@ -80,6 +81,7 @@ class Script(RunFactory):
         self._streaks = defaultdict[str, FailureStreak](FailureStreak)
         self.waits = defaultdict[tuple[str, str], Wait](Wait)
         self.progress = Progress()
+        self.late_requests = LateRequests()
         self.lifted = asyncio.Event()
         self.points = PointWatcher(self.injectors, self.lifted.is_set, requests, self.progress)
 
@@ -110,6 +112,7 @@ class Script(RunFactory):
         )
         if not site.step.endswith(LAUNCH_STEP):  # A launch has no effect, so no invariant concerns it.
             self.calls.append(observed)
+            send = self.late_requests.watch(site, observed, send)
 
         try:
             answer = await self._answer(site, partial(self._deliver, site, observed, send))

@@ -19,6 +19,7 @@ from amends.errors import CoordinatorUnavailableError, DefinitionError
 from amends.participant._dispatch.declared_barriers import is_async
 from amends.testing._matrix.cases import SHORT_TIMEOUT_S
 from amends.testing._matrix.faults import Delivery
+from amends.testing._matrix.world import in_thread
 from amends.testing._runtime.journal import Noted
 from amends.testing._runtime.virtual_time import handling
 from amends.v1 import saga_pb2
@@ -74,6 +75,7 @@ class Webhook:
             `SagaClient`. Any other function runs in a thread, and gets a `SyncSagaClient`.
         *events: One or more values of any type.
         may_time_out: Whether these events are meant to leave the wait unanswered, as "pending" or a forged event is.
+            Also pass it for a user's request, which your view may refuse.
 
     Raises:
         DefinitionError: `deliver` is not a function of four arguments, or there is no event.
@@ -284,7 +286,7 @@ class Provider:
                 if is_async(deliver):
                     returned = await deliver(client, *arguments)
                 else:
-                    returned = await asyncio.to_thread(deliver, _BlockingClient(client), *arguments)
+                    returned = await in_thread(deliver, _BlockingClient(client), *arguments)
         except Exception as error:  # noqa: BLE001 - a provider sees only an error status
             self.environment.note(Noted(f"{name} raised {error!r}"))
             return error

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar
@@ -13,6 +15,7 @@ from amends._definition.methods import Call
 from amends._definition.signals import Signal
 from amends._definition.unused_calls import note_used
 from amends.errors import DefinitionError
+from amends.participant._dispatch import django_connections
 from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:
@@ -20,6 +23,10 @@ if TYPE_CHECKING:
     from amends._definition.saga import Saga
 
 In_co = TypeVar("In_co", covariant=True)
+T = TypeVar("T")
+
+checks_in_thread = ContextVar("amends_checks_in_thread", default=False)
+"""Whether the open world's `def check` must not run on the event loop."""
 
 End: TypeAlias = Committed[Any] | Compensated | CompensationFailed
 """The result of a saga with any output type."""
@@ -127,6 +134,18 @@ class Scenario(Generic[In_co]):
         if self.signals is not None:
             object.__setattr__(self, "signals", signals_of(self.signals))
         kept_input(self.input)
+
+
+async def in_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Call the user's function in a thread. An open Django connection there would keep the test database in use."""
+
+    def call() -> T:
+        try:
+            return function(*arguments)
+        finally:
+            django_connections.close_own()
+
+    return await asyncio.to_thread(call)
 
 
 def kept_input(given: Any) -> Any:

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sdk.testing.matrix.accounts import sign_ups
+
 pytestmark = pytest.mark.slow
 
 CHECKOUT = Path(__file__).resolve().parents[4]
@@ -177,13 +179,61 @@ def test_checkout(fault_case, day, tmp_path):
 def test_a_failed_discovered_case_hides_the_output_of_the_others_and_replays_alone(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-k", "discovered", tests=ONE_DISCOVERED_CASE_FAILS)
     assert output.count("a world logs") == output.count("a world prints") == 0, output
-    assert "stopped at case" in output
 
     arguments = re.findall(r"replay  python -m pytest (.*)", output)[0]
     replayed = run_pytest(tmp_path, *shlex.split(arguments), tests=ONE_DISCOVERED_CASE_FAILS)
     assert "signal-request-lost: one thing is wrong" in replayed, replayed
-    assert "stopped at case" not in replayed
     assert "a world logs" in replayed
+
+
+SIGN_UP = """
+import pytest
+from amends.testing._matrix import summary
+from tests.sdk.testing.matrix.accounts import sign_ups
+
+summary.PROGRESS_INTERVAL_S = 0
+
+
+@pytest.mark.fault_matrix(sign_ups(), sample=True)
+def test_plain(fault_case):
+    fault_case.run()
+
+
+@pytest.mark.fault_matrix(sign_ups(accept_late_requests=["create"]), sample=True)
+def test_accepted(fault_case, tmp_path):
+    fault_case.run()
+"""
+
+
+def test_the_failures_of_xdist_workers_get_one_report_for_each_cause(tmp_path):
+    options = ("-p", "xdist.plugin", "-n", "2", "--junitxml=junit.xml", "-k", "plain and (late or soft-abort)")
+    output = run_pytest(tmp_path, *options, tests=SIGN_UP)
+
+    assert output.count("timeline, in virtual seconds") == 2, output
+    assert "finding the cases of sign_up" in output
+    junit = (tmp_path / "junit.xml").read_text()
+    assert junit.count("timeline, in virtual seconds") >= junit.count("<failure") > 2
+
+
+def test_discovered_cases_run_on_after_a_failure_and_show_progress(tmp_path):
+    output = run_pytest(tmp_path, "-k", "accepted", tests=SIGN_UP)
+
+    assert re.search(r"Finding 1 of 1 fails \d+ cases", output), output
+    assert re.search(r"accepted: \d+ cases with a late request of create", output)
+    assert re.search(r"discovered-cases: \d+ of \d+ cases, 2 failed", output)
+
+
+def test_named_cases_with_fixtures_do_not_explore_the_matrix(tmp_path):
+    runs_to_find_it = []
+    matrix = sign_ups()
+    matrix.on_progress = runs_to_find_it.append
+    matrix.case("sign_up/create/action/reply-lost")
+
+    names = ("no-fault", "create/action/reply-lost")
+    output = run_pytest(tmp_path, *(f"test_money.py::test_accepted[sign_up/{name}]" for name in names), tests=SIGN_UP)
+
+    assert "2 passed" in output, output
+    assert output.count("finding the cases") == len(runs_to_find_it), output
 
 
 def test_each_case_is_a_test_with_a_replay_command(tmp_path: Path) -> None:

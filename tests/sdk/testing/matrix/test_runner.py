@@ -64,7 +64,8 @@ def test_matrix_that_skips_every_case_fails(capsys: pytest.CaptureFixture[str], 
 def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["tests.sdk.testing.matrix.test_runner:NOWHERE", "--case", "order/no-fault"]) == 1
     said = capsys.readouterr().out
-    assert "order/no-fault could not be run" in said
+    assert said.startswith("order/no-fault: ")
+    assert "could not be run" in said
     assert "no place for a shop" in said
 
 
