@@ -90,6 +90,7 @@ def hard(now: datetime) -> dict[str, Query]:
         "label_of_all_and_failed": Query(labels={"env": "production"}, states=[FAILED]),
         "attention_that_committed": Query(attention_required=True, states=[Saga.STATE_COMMITTED]),
         "unproven_of_one_tenant": Query(unproven=True, labels={"tenant": "t7"}),
+        "failing_method": Query(failing_method="shop.Payments/Charge"),
         "updated_wide": wide,
         "updated_wide_rare": _and(Query(definition_name="rare"), wide),
         "updated_since_of_tenant": Query(labels={"tenant": "t7"}, earliest_update_time=ago(now, hours=1)),

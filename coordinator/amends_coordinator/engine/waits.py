@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.engine.execution.holds import hold_message
 from amends_coordinator.engine.execution.quota_keys import ledger_queues_of, queue_name_of
+from amends_coordinator.engine.failing_methods import FailingMethod, judge
 from amends_coordinator.ports.ledger.holds import HoldScope
 from amends_coordinator.ports.ledger.queues import QueueName, QueueStates
 from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitKind
@@ -55,7 +56,7 @@ class QueueReport(NamedTuple):
 
 
 class Waits:
-    """Reads only memory, except in `refresh` and `reports`.
+    """Reads only memory, except in its coroutines.
 
     Attributes:
         is_current: The engine runs, and so keeps the holds and the summaries fresh.
@@ -86,9 +87,9 @@ class Waits:
             self._merged = _merge([*progress.own, *progress.of_peers])
         return self._merged
 
-    def queue_states(self, since: Instant) -> QueueStates:
+    def queue_states(self, since: Instant, only_method: str = "") -> QueueStates:
         """Return the queues that have had a reply after `since`, and those that have stood still since then."""
-        reports = self._queues.values()
+        reports = [report for report in self._queues.values() if only_method in ("", report.name.method)]
         since = min(since, Instant(self._context.clock.now() - NOTICEABLE_US))
         stuck = {report.name for report in reports if report.moved_time is not None and report.moved_time <= since}
         return QueueStates(
@@ -142,7 +143,7 @@ class Waits:
         if call.was_held:  # The hold may be on the last participant of a call that has none now.
             is_outdated = call.last_error not in map(hold_message, self._holds)
         else:
-            is_outdated = report is not None and _has_moved_since_outage(report, call)
+            is_outdated = self._has_recovered(call)
         last_error = "" if is_outdated else call.last_error
 
         if not call.waits_for:
@@ -178,6 +179,26 @@ class Waits:
 
         reports = (report for report in (*by_name.values(), *held, *failing) if report.length)
         return sorted(reports, key=attrgetter("name", "waits_for"))
+
+    def present_queue_states(self, only_method: str = "") -> QueueStates:
+        return self.queue_states(self._context.clock.now(), only_method)
+
+    async def failing_methods(self) -> list[FailingMethod]:
+        """Describe the methods that keep failing. The one that holds up the most sagas is first."""
+        context = self._context
+        before = Instant(context.clock.now() - NOTICEABLE_US)
+        failed_calls = await context.ledger.failed_calls(self.present_queue_states())
+
+        found: list[FailingMethod] = []
+        for saga_count, oldest in failed_calls.values():
+            calls = (call for call in oldest if not self._has_recovered(call))
+            if failing := judge(saga_count, calls, before):
+                found.append(failing)
+        return sorted(found, key=lambda failing: (-failing.saga_count, failing.start_time))
+
+    def _has_recovered(self, call: Intent) -> bool:
+        report = self._queues.get(QueueName(call.participant or service_of(call.method), call.method))
+        return report is not None and _has_moved_since_outage(report, call)
 
     def _with_retries(self, report: QueueReport, retries: Retries) -> QueueReport:
         """Add the calls in backoff to a queue. They explain the wait unless queued calls or a hold do."""

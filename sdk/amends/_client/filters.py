@@ -62,6 +62,7 @@ SAGA_FILTERS = {
     "updated_until": Filter("latest_update_time", Kind.TIME, f"Last updated at or before TIME. {_DATE_AS_END}", "TIME"),
     "stalled_for": Filter("stalled_for", Kind.DURATION, "No progress for this long: 5m, 1h30m.", "DURATION"),
     "without_waits": Filter("without_waits", Kind.FLAG, _WITHOUT_WAITS_HELP),
+    "failing_method": Filter("failing_method", Kind.TEXT, "Held up by this failing package.Service/Method.", "METHOD"),
     "parent": Filter("parent_saga_id", Kind.NON_EMPTY, "Started by this saga: its children.", "ID"),
     "without_parent": Filter("without_parent", Kind.FLAG, "Not started by another saga."),
     "lock": Filter("lock_name", Kind.NON_EMPTY, _LOCK_HELP, "NAME[=VALUE]"),
@@ -105,4 +106,6 @@ def _unmet_filter(request: ListSagasRequest, page: ListSagasResponse, saga: Saga
         return "whether they were given up"
     if request.without_waits and not page.without_waits:
         return "whether they only wait"
+    if request.failing_method and not page.failing_method:
+        return "a failing method"
     return "" if has_wanted_failure(request, saga) else "their failure"

@@ -1153,22 +1153,84 @@ class GetQueueStatisticsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     QUEUES_FIELD_NUMBER: _builtins.int
+    FAILING_METHODS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueStatistics]:
         """The queues that are not empty, by participant and method."""
+
+    @_builtins.property
+    def failing_methods(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailingMethod]:
+        """The methods that keep failing. The one that holds up the most sagas is first."""
 
     def __init__(
         self,
         *,
         queues: _abc.Iterable[Global___QueueStatistics] | None = ...,
+        failing_methods: _abc.Iterable[Global___FailingMethod] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["queues", b"queues"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_methods", b"failing_methods", "queues", b"queues"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetQueueStatisticsResponse: _TypeAlias = GetQueueStatisticsResponse  # noqa: Y015
+
+@_typing.final
+class FailingMethod(_message.Message):
+    """A method whose calls have been failing for at least 5 s: one of them twice in a row, or three of them once. A single
+    request to try later does not count. All fields but the count describe eight of its oldest failed calls.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    SAGA_COUNT_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    PARTICIPANT_FIELD_NUMBER: _builtins.int
+    DIRECTION_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    LAST_STATUS_CODE_FIELD_NUMBER: _builtins.int
+    method: _builtins.str
+    """The method, "package.Service/Method"."""
+    saga_count: _builtins.int
+    """How many sagas it holds up, among the 10,000 that are due next. `ListSagasRequest.failing_method` lists them."""
+    participant: _builtins.str
+    """The participant of the call that has failed last. Empty if none serves the method."""
+    direction: _saga_pb2.Direction.ValueType
+    """That call's role within its step."""
+    last_error: _builtins.str
+    """That call's `Intent.last_error`."""
+    last_status_code: _builtins.str
+    """Name of that call's last gRPC status code. Empty if there was no response."""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The steps that call it. "amends_run" is the launch of a saga function."""
+
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
+        """When the first failed attempt began. Calls that have ended since do not count."""
+
+    def __init__(
+        self,
+        *,
+        method: _builtins.str = ...,
+        saga_count: _builtins.int = ...,
+        steps: _abc.Iterable[_builtins.str] | None = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        participant: _builtins.str = ...,
+        direction: _saga_pb2.Direction.ValueType = ...,
+        last_error: _builtins.str = ...,
+        last_status_code: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["direction", b"direction", "last_error", b"last_error", "last_status_code", b"last_status_code", "method", b"method", "participant", b"participant", "saga_count", b"saga_count", "start_time", b"start_time", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailingMethod: _TypeAlias = FailingMethod  # noqa: Y015
 
 @_typing.final
 class QueueStatistics(_message.Message):

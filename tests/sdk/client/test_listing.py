@@ -52,6 +52,7 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         updated_until=noon + timedelta(hours=3),
         stalled_for=timedelta(minutes=5),
         without_waits=True,
+        failing_method="shop.Payments/Charge",
         parent=UUID(int=7),
         without_parent=True,
     )
@@ -75,6 +76,7 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         "latestUpdateTime": "2026-11-30T14:00:00Z",
         "stalledFor": "300s",
         "withoutWaits": True,
+        "failingMethod": "shop.Payments/Charge",
         "parentSagaId": str(UUID(int=7)),
         "withoutParent": True,
     }

@@ -135,7 +135,7 @@ async def test_paging_keeps_a_relative_time_filter(site):
         first = (await client.get("/sagas?since=2h")).text
         second = (await client.get(html.unescape(re.search(r'href="([^"]+)">Next page', first)[1]))).text
     assert len(set(re.findall(r"/sagas/w\d+", first + second))) == 27
-    assert second.count(">approval<") == 2  # the current step
+    assert second.count(">waiting for approval<") == 2
 
 
 @pytest.mark.slow

@@ -12,12 +12,13 @@ import pytest
 
 import amends
 from amends import Codes, Rejected, Retry, RunningSaga, Saga, Service, TryLater
-from amends._console import rollbacks
+from amends._console import rollbacks, search
 from amends._console.config import Config
 from amends._console.pages import overview
 from amends._console.server import serve_console
 from amends.participant.errors import OutcomeUnknownError, with_code
 from amends.v1.saga_pb2 import Intent
+from amends_coordinator.engine import waits as engine_waits
 from amends_coordinator.grpc_api.servicers import listing, saga_service
 from amends_coordinator.ledger.sql.read import listing as ledger_listing
 from tests.sdk.console.site import MARKUP
@@ -41,7 +42,7 @@ async def charge(order: Order) -> None:
     if order.answer == "503":
         raise OutcomeUnknownError("503")
     if order.answer == "busy":
-        raise TryLater("busy")
+        raise TryLater("<b>busy</b>")
     if order.answer == "ABORTED":
         raise with_code(Rejected("no", reason="ABORTED"), grpc.StatusCode.ABORTED)
     code = grpc.StatusCode.NOT_FOUND if order.answer == "NO_USER" else grpc.StatusCode.FAILED_PRECONDITION
@@ -213,12 +214,38 @@ async def test_the_link_lists_the_waits_that_an_older_coordinator_has_counted(we
     assert "too old" in (await web.get("/sagas?stalled_for=1ms&without_waits=on")).text
 
 
-async def test_a_search_that_ends_among_the_waits_is_not_all_clear(client, web, monkeypatch):
-    for _ in range(25):
+async def test_a_failing_step_is_named_and_links_to_its_sagas(client, web, waiting_ids, monkeypatch):
+    monkeypatch.setattr(engine_waits, "NOTICEABLE_US", 0)
+    await client.start(retrying, Order("busy"), saga_id="retrying")
+    await client.start(approve_and_charge, Order("busy"), saga_id="retrying-function")
+
+    heading = "The step charge is failing, and holds up 2 sagas"
+    page = await page_with(web, heading)
+    (url,) = links(page, heading)
+    assert "&lt;b&gt;busy" in page
+    assert await listed(web, url) == {"retrying", "retrying-function"}
+    assert len(re.findall(r"retrying charge, attempt \d+; waiting for approved", (await web.get(url)).text)) == 2
+
+    activities = {saga.saga_id: saga.activity async for saga in client.list()}
+    assert activities["declared"] == "waiting for approved"
+    assert activities["function"] == "waiting for approved"
+    assert activities["parent"] == "waiting for a child saga at approval"
+    assert "must be a full method name" in (await web.get("/sagas?failing_method=charge")).text
+
+
+async def test_a_stalled_saga_is_found_behind_many_waits(client, web, monkeypatch):
+    await client.start(retrying, Order("busy"), saga_id="oldest")
+    for _ in range(30):
         await client.start(approval, Order(""))
     monkeypatch.setattr(overview, "STALLED_S", 0)
     monkeypatch.setattr(ledger_listing, "FIRST_SLICE", 2)
     monkeypatch.setattr(ledger_listing, "MAX_VISITS", 2)
+
+    (url,) = links(await page_with(web, ">1 stalled"), "1 stalled")
+    assert await listed_now(web, url) == {"oldest"}
+
+    monkeypatch.setattr(search, "MAX_REQUESTS", 1)
+    monkeypatch.setattr(engine_waits, "NOTICEABLE_US", 10**10)
     page = (await web.get("/")).text
     assert "The search for stalled sagas did not cover" in page
     assert "All clear" not in page

@@ -11,11 +11,14 @@ from google.protobuf.message import DecodeError
 from amends._shared.child_sagas import DEAD_LETTER_PREFIX, descendants
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends.v1.saga_pb2 import Saga
 from amends_coordinator.core import reruns
 from amends_coordinator.core.given_up import judge
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.locks import Lock, LockId
+from amends_coordinator.core.model.plan import CHILD_PREFIX
+from amends_coordinator.grpc_api.activity import activity
 from amends_coordinator.grpc_api.given_up import given_up_ids
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, explain_wait, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
@@ -98,6 +101,7 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
             updated=_time_range(checks, request, "earliest_update_time", "latest_update_time"),
             stalled_since=None if stalled_us is None else Instant(now - stalled_us),
             without_waits=request.without_waits,
+            failing_method=_failing_method(checks, request),
             parent_id=parent_id,
             without_parent=request.without_parent,
             lock_id=_lock_id(checks, request),
@@ -108,6 +112,13 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
         before=checks.saga_page_token("page_token", request.page_token, fingerprint),
         fingerprint=fingerprint,
     )
+
+
+def _failing_method(checks: Checks, request: pb.ListSagasRequest) -> str:
+    method = checks.without_nul("failing_method", request.failing_method).removeprefix("/")
+    if request.failing_method and "/" not in method and not method.startswith(CHILD_PREFIX):
+        checks.fault("failing_method", 'must be a full method name, such as "shop.Payments/Charge"')
+    return method
 
 
 def _lock_id(checks: Checks, request: pb.ListSagasRequest) -> LockId | None:
@@ -129,8 +140,10 @@ async def saga_page(
     saga_filter = replace(query.filter, served_by=served_by)
     if saga_filter.stalled_since is not None:
         saga_filter = replace(saga_filter, queues=waits.queue_states(saga_filter.stalled_since))
+    if saga_filter.failing_method:
+        saga_filter = replace(saga_filter, method_queues=waits.present_queue_states(saga_filter.failing_method))
 
-    page = pb.ListSagasResponse(without_waits=saga_filter.without_waits)
+    page = pb.ListSagasResponse(without_waits=saga_filter.without_waits, failing_method=saga_filter.failing_method)
     next_position = query.before
     page_bytes = 0
     doubtful_count = 0
@@ -142,6 +155,8 @@ async def saga_page(
         ends_early = len(batch.sagas) < limit or batch.next is None
         next_position = batch.next
         given_up_in_batch = await given_up_ids(ledger, [stored.saga for stored in batch.sagas])
+        unfinished = [stored.saga.id for stored in batch.sagas if not stored.saga.finished]
+        open_intents = await ledger.open_intents(unfinished)
 
         for number, stored in enumerate(batch.sagas, start=1):
             given_up = stored.saga.id in given_up_in_batch
@@ -150,7 +165,8 @@ async def saga_page(
                 doubtful_count += 1
             if is_wanted:
                 steps_done = batch.steps_done.get(stored.saga.id, frozenset())
-                page_bytes += await _add_summary(page, stored, definitions, steps_done, waits, given_up=given_up)
+                known = Saga(given_up=given_up, activity=activity(stored.saga, open_intents.get(stored.saga.id, ())))
+                page_bytes += await _add_summary(page, stored, definitions, steps_done, waits, known=known)
             if page_bytes >= PAGE_LIMIT_BYTES or len(page.sagas) == query.size:
                 ends_early = True
                 next_position = batch.next if number == len(batch.sagas) else batch.cursor_after(stored.saga)
@@ -174,7 +190,7 @@ async def _add_summary(
     steps_done: frozenset[StepName],
     waits: Waits,
     *,
-    given_up: bool,
+    known: Saga,
 ) -> int:
     """Return the size that was added. A large output fills the page, so it is not serialized only to be measured."""
     try:
@@ -185,7 +201,8 @@ async def _add_summary(
         return 0
     message = page.sagas.add()
     write_summary(message, stored, definition, steps_done=steps_done)
-    message.given_up = given_up
+    message.given_up = known.given_up
+    message.activity = known.activity
     message.rerun_impossible = is_rerun_impossible
     explain_wait(message, stored, waits)
     show_as_bytes(message, definition)

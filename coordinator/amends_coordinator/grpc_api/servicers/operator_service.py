@@ -18,6 +18,7 @@ from amends_coordinator.grpc_api.mapping import (
     RESOLUTIONS_BY_NUMBER,
     SCOPES_BY_NUMBER,
     audit_message,
+    failing_message,
     found_letter_message,
     hold_message,
     letter_group_message,
@@ -218,7 +219,10 @@ class OperatorService:
     async def GetQueueStatistics(
         self, _request: pb.GetQueueStatisticsRequest, _: Context
     ) -> pb.GetQueueStatisticsResponse:
-        return pb.GetQueueStatisticsResponse(queues=map(queue_message, await self._waits.reports()))
+        return pb.GetQueueStatisticsResponse(
+            queues=map(queue_message, await self._waits.reports()),
+            failing_methods=map(failing_message, await self._waits.failing_methods()),
+        )
 
     async def GetCaller(self, _request: pb.GetCallerRequest, _: Context) -> pb.GetCallerResponse:
         principal = current_caller.get().principal

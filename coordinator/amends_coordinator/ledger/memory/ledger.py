@@ -23,7 +23,7 @@ from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.saga import NO_INTENTS
-from amends_coordinator.core.model.states import DeadLetterReason, IntentState, Outcome, SagaState
+from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
@@ -47,8 +47,9 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
+from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE, FailedCalls, awaits_answer, is_retried
 from amends_coordinator.ports.ledger.filters import NO_STEP
-from amends_coordinator.ports.ledger.function_failures import FailingSaga, as_failing
+from amends_coordinator.ports.ledger.function_failures import OPEN_STATES, FailingSaga, as_failing
 from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
 from amends_coordinator.ports.ledger.waiting import CRASH_LOOP, WaitKind, WaitReason
 from amends_coordinator.sizes import saga_bytes
@@ -433,6 +434,30 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             for name, calls in queues.items()
         }
 
+    async def failed_calls(self, queues: QueueStates) -> Mapping[str, FailedCalls]:
+        await self._reading()
+        records = self.store.records.values()
+        by_method = defaultdict[str, list["Intent"]](list)
+        for record in records:
+            for call in _failed_calls(record):
+                by_method[call.method].append(call)
+
+        return {
+            method: FailedCalls(
+                sum(_is_held_up(record, method, queues) for record in records),
+                sorted(calls, key=lambda call: (call.attempt <= 1, call.created_time))[:SAMPLE_SIZE],
+            )
+            for method, calls in by_method.items()
+        }
+
+    async def open_intents(self, saga_ids: Sequence[SagaId]) -> Mapping[SagaId, Sequence[Intent]]:
+        await self._reading()
+        found: dict[SagaId, Sequence[Intent]] = {}
+        for saga_id in self.store.records.keys() & saga_ids:
+            if calls := [call for call in self.store.records[saga_id].stored.saga.intents if call.state in OPEN_STATES]:
+                found[saga_id] = sorted(calls, key=lambda call: not (call.last_error or call.last_code))[:SAMPLE_SIZE]
+        return found
+
     async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:
         await self._reading()
         found = (as_failing(record.stored.saga) for record in self.store.records.values())
@@ -661,6 +686,7 @@ def _matches(wanted: SagaFilter, record: Record) -> bool:
         and wanted.created.holds(saga.created_time)
         and wanted.updated.holds(saga.updated_time)
         and _is_stalled(wanted, record)
+        and (not wanted.failing_method or _is_held_up(record, wanted.failing_method, wanted.method_queues))
         and _has_wanted_parent(wanted, record)
         and (saga.failure is None or _is_wanted_failure(wanted, saga.failure))
     )
@@ -689,6 +715,32 @@ def _is_served(wanted: SagaFilter, record: Record) -> bool:
         return True
     by_definition = plan.name in served.names or (plan.name, plan.version) in served.versions
     return by_definition or served.participant in record.participants
+
+
+def _may_run(record: Record) -> bool:
+    return record.is_running and not record.waits(WaitKind.HOLD)
+
+
+def _failed_calls(record: Record) -> list[Intent]:
+    if not _may_run(record):
+        return []
+    saga = record.stored.saga
+    looked_up = {call.step for call in saga.pending if call.direction is Direction.LOOKUP and awaits_answer(call)}
+    return [
+        call
+        for call in saga.intents
+        if is_retried(call) or (call.state is IntentState.UNKNOWN and call.step in looked_up)
+    ]
+
+
+def _is_held_up(record: Record, method: str, queues: QueueStates) -> bool:
+    methods = {call.method for call in _failed_calls(record)}
+    for call in filter(awaits_answer, record.stored.saga.pending):
+        if str(QueueName(call.participant, call.method)) in queues.stuck:
+            methods.add(call.method)
+    if record.waits_for and record.waits_for.name in queues.stuck_ledger_queues:
+        methods.add(record.waits_for.method)
+    return method in methods and _may_run(record)
 
 
 def _is_stalled(wanted: SagaFilter, record: Record) -> bool:

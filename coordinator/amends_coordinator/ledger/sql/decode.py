@@ -54,6 +54,7 @@ from amends_coordinator.ledger.sql.schema import (
     TIMEOUT_KEY,
     WAITS_FOR_KEY,
 )
+from amends_coordinator.ledger.sql.schema import intent as intent_table
 from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import InputHash, InstanceRow, ParticipantRow, StoredSaga
 from amends_coordinator.ports.ledger.deployments import Deployment
@@ -169,6 +170,13 @@ def _failure(row: RowMapping) -> Failure | None:
         metadata=_metadata(row["failure_metadata"]),
         time=row["failure_time"],
     )
+
+
+def intent_outline(row: RowMapping) -> Intent:
+    """Check and decode a row that was read without its payloads."""
+    whole: Any = {**row, "request": b"", "response": None}
+    check_types(intent_table, [whole])
+    return _intent(whole)
 
 
 def _intent(row: RowMapping) -> Intent:

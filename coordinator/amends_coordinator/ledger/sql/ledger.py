@@ -19,7 +19,7 @@ from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import expiry, handover, holds, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
 from amends_coordinator.ledger.sql.postgresql import frozen_sessions
-from amends_coordinator.ledger.sql.read import dead_letters, older_schema, queues, reads
+from amends_coordinator.ledger.sql.read import dead_letters, older_schema, open_calls, queues, reads
 from amends_coordinator.ledger.sql.read.outcomes import count_outcomes
 from amends_coordinator.ledger.sql.read.payloads import LiveSagas
 from amends_coordinator.ledger.sql.read.pool import ReadPool
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.progress import SagaProgress
-    from amends_coordinator.core.model.saga import Failure, Saga
+    from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.ledger.sql.dialect import Lock, SqlDialect
     from amends_coordinator.ports.ledger import (
@@ -89,11 +89,12 @@ if TYPE_CHECKING:
     )
     from amends_coordinator.ports.ledger.deployments import Deployment
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
+    from amends_coordinator.ports.ledger.failed_calls import FailedCalls
     from amends_coordinator.ports.ledger.filters import SagaFilter
     from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.holds import Hold, HoldKey
     from amends_coordinator.ports.ledger.outcomes import Outcomes
-    from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, QueueSummary, Retries
+    from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, QueueStates, QueueSummary, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 UNREADABLE_PAUSE_US = 60_000_000
@@ -530,6 +531,14 @@ class SqlLedger:
 
     async def retries(self, now: Instant) -> Mapping[QueueName, Retries]:
         return await self._opened().pool.run(lambda connection: queues.retries(connection, now))
+
+    async def failed_calls(self, queues: QueueStates) -> Mapping[str, FailedCalls]:
+        return await self._opened().pool.run(lambda connection: open_calls.failed(connection, queues))
+
+    async def open_intents(self, saga_ids: Sequence[SagaId]) -> Mapping[SagaId, Sequence[Intent]]:
+        if not saga_ids:
+            return {}
+        return await self._opened().pool.run(lambda connection: open_calls.of_sagas(connection, saga_ids))
 
     async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:
         return await self._opened().pool.run(lambda connection: queues.failing_functions(connection, saga_ids))

@@ -68,6 +68,7 @@ class SagaFilter:
     of a lock, in its own order, and excludes `parent_id`. With `any_lock_value`, the remaining sagas in the other
     queues of the lock's name follow, with the oldest first. `failure_step` also matches the items of a fan-out.
     `may_be_given_up` applies the function of that name in `core.given_up`, and the caller judges the sagas that remain.
+    `failing_method` selects the sagas that the method holds up (see `failed_calls`), given its `method_queues`.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -86,6 +87,8 @@ class SagaFilter:
     stalled_since: Instant | None = None
     without_waits: bool = False
     queues: QueueStates = field(default_factory=QueueStates)
+    failing_method: str = ""
+    method_queues: QueueStates = field(default_factory=QueueStates)
     parent_id: SagaId | None = None
     without_parent: bool = False
     lock_id: LockId | None = None

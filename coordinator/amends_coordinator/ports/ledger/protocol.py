@@ -55,10 +55,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.core.model.saga import Intent
     from amends_coordinator.ports.ledger.expiry import ExpiredPage
+    from amends_coordinator.ports.ledger.failed_calls import FailedCalls
     from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.outcomes import Outcomes
-    from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
+    from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, QueueStates, Retries
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 
@@ -310,6 +312,14 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
 
         A call without a participant has "" in its queue's name. An adapter may stop at `RETRY_SCAN_LIMIT` sagas.
         """
+        ...
+
+    async def failed_calls(self, queues: QueueStates) -> Mapping[str, FailedCalls]:
+        """Describe each method that has a failed call. An adapter may stop at `RETRY_SCAN_LIMIT` sagas."""
+        ...
+
+    async def open_intents(self, saga_ids: Sequence[SagaId]) -> Mapping[SagaId, Sequence[Intent]]:
+        """Return up to `SAMPLE_SIZE` open intents of each saga, those with an error first. They may lack payloads."""
         ...
 
     async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import grpc
@@ -13,9 +12,9 @@ from amends._console.visit import Visit
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import (
     GetQueueStatisticsRequest,
+    GetQueueStatisticsResponse,
     ListAuditEntriesRequest,
     ListNodesRequest,
-    QueueStatistics,
 )
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.saga_pb2 import Saga
@@ -34,15 +33,16 @@ async def definition(visit: Visit) -> Response:
 async def participants(visit: Visit) -> Response:
     request = ListParticipantsRequest(page_token=visit.query.get("page", ""))
     page = await visit.api.call(visit.api.registry.ListParticipants, request)
-    return visit.render("participants", page=page, queues=await queues(visit))
+    statistics = await queue_statistics(visit)
+    return visit.render("participants", page=page, queues=statistics.queues)
 
 
-async def queues(visit: Visit) -> Sequence[QueueStatistics]:
+async def queue_statistics(visit: Visit) -> GetQueueStatisticsResponse:
     try:
-        return (await visit.api.call(visit.api.operator.GetQueueStatistics, GetQueueStatisticsRequest())).queues
+        return await visit.api.call(visit.api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
     except CoordinatorError as error:
         if error.status_code is grpc.StatusCode.UNIMPLEMENTED:  # an older coordinator
-            return ()
+            return GetQueueStatisticsResponse()
         raise
 
 

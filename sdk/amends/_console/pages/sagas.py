@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from statistics import median_low
@@ -20,17 +19,18 @@ from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
 from amends._console.pages.registry import offline_participants
 from amends._console.rollbacks import may_rerun_by_filter
+from amends._console.search import find_sagas
 from amends._console.visit import Visit
 from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
 from amends._operator.filters import saga_filters
 from amends._operator.functions import Details
-from amends._operator.labels import awaits_child, is_launch
+from amends._operator.labels import awaits_child
 from amends._operator.payloads import SagaEncoder
 from amends._operator.summary import Row, Summary, excerpt, has_failed, summarize
 from amends._operator.timeline import Timeline, timeline
 from amends._shared.child_sagas import child_calls
-from amends._shared.formats import some_of, trace_id_of
+from amends._shared.formats import trace_id_of
 from amends._shared.inputs import clean
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.step_forms import Form, form_of
@@ -60,7 +60,7 @@ async def saga_list(visit: Visit) -> Response:
         request = list_request(visit)
         request.page_size = PAGE_SIZE
         request.page_token = query.get("page", "")
-        page = await visit.api.call(visit.api.sagas.ListSagas, request)
+        page = await find_sagas(visit.api, request)
     except (CommandError, InvalidRequestError) as error:
         _, message = describe_error(error)
         return render(400, page=ListSagasResponse(), error=message, pinned={})
@@ -69,11 +69,10 @@ async def saga_list(visit: Visit) -> Response:
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
     times = [name for name in filter_names(Kind.TIME) if query.get(name, "").strip()]
     pinned = {name: getattr(request, SAGA_FILTERS[name].field).ToJsonString() for name in times}
-    steps = await asyncio.gather(*(_current_step(visit, saga) for saga in page.sagas))
 
     # Another page may have sagas that can be rerun.
     may_rerun = page.next_page_token or request.page_token or any(map(may_rerun_by_filter, page.sagas))
-    return render(page=page, steps=steps, may_rerun=may_rerun, pinned=pinned, error="")
+    return render(page=page, may_rerun=may_rerun, pinned=pinned, error="")
 
 
 def list_request(visit: Visit) -> ListSagasRequest:
@@ -84,23 +83,6 @@ def list_request(visit: Visit) -> ListSagasRequest:
     filters |= {name: query.getlist(name) for name in filter_names(Kind.REPEATED)}
     filters |= {name: query.get(name) for name in filter_names(Kind.NON_EMPTY)}
     return saga_filters(**filters)
-
-
-async def _current_step(visit: Visit, saga: Saga) -> str:
-    """Lists omit intents, so read each unfinished saga once per change."""
-    cache = visit.backend.current_steps
-    key = (saga.saga_id, saga.write_count)
-    if key not in cache and saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
-        with suppress(CoordinatorError):  # one unreadable saga must not hide the list
-            intents = (await visit.api.get(saga.saga_id)).intents
-            names = (intent.step.partition(".")[0] for intent in intents if _is_current(intent))
-            cache[key] = some_of(list(dict.fromkeys(names)))
-    return cache.get(key, "")
-
-
-def _is_current(intent: Intent) -> bool:
-    """The launch of a healthy function waits for as long as its saga runs."""
-    return intent.state in OPEN_STATES and not (is_launch(intent) and intent.state == Intent.STATE_WAITING)
 
 
 async def saga_detail(visit: Visit) -> Response:

@@ -12,6 +12,7 @@ from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
 from amends._operator.connection import MAX_PAGE_SIZE
+from amends._operator.failing import failing_heading
 from amends._operator.filters import read_headers
 from amends._shared.formats import LONGEST_NAME, LONGEST_WAIT, cut, instant, time_since
 from amends._shared.inputs import clean
@@ -19,7 +20,7 @@ from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import command_group, trimmed, user_path
 from amends.cli.render.show import BAD, QUIET, columns, print_lines
-from amends.v1.operator_service_pb2 import GetQueueStatisticsRequest, QueueStatistics
+from amends.v1.operator_service_pb2 import FailingMethod, GetQueueStatisticsRequest, QueueStatistics
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
     ListParticipantsRequest,
@@ -131,7 +132,7 @@ def queues(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Show queued, held and retried calls, and failing saga functions.
+    """Show failing steps and saga functions, and queued, held and retried calls.
 
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
     Both are measured only while calls wait for a slot. Retries are counted in the 10,000 sagas that are due next.
@@ -139,11 +140,24 @@ def queues(
     response = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
     if as_json:
         typer.echo(MessageToJson(response, always_print_fields_with_no_presence=True))
-    elif response.queues:
+        return
+
+    for failing in response.failing_methods:
+        print_lines(_failing_lines(failing))
+    if response.queues:
         titles = ["PARTICIPANT", "METHOD", "LENGTH", "OLDEST", "RATE", "STILL FOR", "WAITS FOR"]
         print_lines(columns(titles, [_queue_row(queue) for queue in response.queues]))
     else:
         typer.echo("no calls are queued", err=True)
+
+
+def _failing_lines(failing: FailingMethod) -> Iterator[Text]:
+    yield Text(cut(failing_heading(failing), LONGEST_WAIT), BAD)
+    yield Text(f"  method:      {cut(failing.method)} at {cut(failing.participant) or 'no participant'}")
+    yield Text(f"  since:       {instant(failing.start_time)} ({time_since(failing.start_time)})")
+    yield Text(f"  last error:  {cut(failing.last_error or failing.last_status_code, LONGEST_WAIT)}")
+    yield Text(f"  sagas:       amends saga list --failing-method {cut(failing.method)}")
+    yield Text()
 
 
 def _queue_row(queue: QueueStatistics) -> list[Text]:

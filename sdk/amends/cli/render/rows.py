@@ -67,6 +67,8 @@ def _cells(saga: Saga, output: Console) -> list[Text]:
 
 def progress(saga: Saga, output: Console) -> Text:
     """Render the finished steps of a running saga, or the remaining compensations of a rollback."""
+    if saga.state == Saga.STATE_RUNNING and (saga.function or saga.client_driven):
+        return Text(f"{saga.succeeded_step_count} done")  # Nobody knows how many steps will follow.
     if saga.state == Saga.STATE_RUNNING and saga.step_count:
         done = saga.succeeded_step_count
         total = saga.step_count
@@ -91,6 +93,7 @@ def progress(saga: Saga, output: Console) -> Text:
 def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
     notes = [
         Text("attention required", BAD) if saga.attention_required else Text(),
+        Text(cut(saga.activity, LONGEST_WAIT)),
         Text(cut(saga.function_error, LONGEST_WAIT), BAD),
         Text("abort pending", BACKWARD) if saga.abort_pending else Text(),
         Text("unproven", BACKWARD) if saga.unproven else Text(),

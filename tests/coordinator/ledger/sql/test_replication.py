@@ -15,6 +15,7 @@ from amends_coordinator.ports.ledger import Ledger, LedgerUnavailableError, Lett
 from amends_coordinator.ports.ledger.deployments import Deployment
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
+from amends_coordinator.ports.ledger.queues import QueueStates
 from tests.support.forwarder import forwarder
 from tests.support.ledger.commands import cause, entry
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, write
@@ -195,6 +196,8 @@ CALLS = {
     "count_outcomes": lambda ledger: ledger.count_outcomes([after(0), after(9)]),
     "measure": lambda ledger: ledger.measure(after(1)),
     "failing_functions": lambda ledger: ledger.failing_functions(),
+    "failed_calls": lambda ledger: ledger.failed_calls(QueueStates()),
+    "open_intents": lambda ledger: ledger.open_intents(["new"]),
     "queue_sizes": lambda ledger: ledger.queue_sizes(after(1)),
     "retries": lambda ledger: ledger.retries(after(1)),
     "get_definition": lambda ledger: ledger.get_definition(DEFINITION.name, None),

@@ -102,7 +102,8 @@ async def test_every_waiter_names_the_failed_holder_whose_dead_letter_counts_the
     assert "'w50' waits for its locks behind a saga that is blocked: saga 'stuck' needs an operator" in caplog.text
 
 
-async def test_queues_show_the_sagas_that_wait_for_a_participant_that_is_down(operator):
+async def test_queues_show_the_sagas_that_wait_for_a_participant_that_is_down(operator, monkeypatch):
+    monkeypatch.setattr("amends_coordinator.engine.waits.NOTICEABLE_US", 0)
     await operator.participant.stop()
     for number in range(20):
         await operator.client.start(quick, Job("job", [str(number)]))
@@ -110,6 +111,10 @@ async def test_queues_show_the_sagas_that_wait_for_a_participant_that_is_down(op
     while not re.search(row, await operator.cli("participant", "queues")):
         await pause()
     assert "no running participant serves locks.Desk" in await operator.page("/participants")
+
+    while "is failing, and holds up 20 sagas" not in await operator.cli("participant", "queues"):
+        await pause()
+    assert (await operator.cli("saga", "list", "--failing-method", "locks.Desk/Work")).count("RUNNING") == 20
 
 
 @pytest.mark.parametrize(("call", "resolution"), [("action", "did-not-happen"), ("compensation", "undone-by-hand")])

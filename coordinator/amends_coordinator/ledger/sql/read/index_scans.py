@@ -75,6 +75,7 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
         "stalled": (since is not None, {"of_stalled_since": since, **_queue_values(wanted.queues)}),
         "without_waits": (wanted.without_waits, {}),  # It uses the values of "stalled".
+        "failing_method": (bool(wanted.failing_method), _method_values(wanted)),
         "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }
     by_name = {name: Condition((name, 0, 0), values) for name, (is_asked, values) in asked.items() if is_asked}
@@ -92,6 +93,14 @@ def _queue_values(queues: QueueStates) -> Values:
         "of_moving_queues": sorted(queues.moving),
         "of_stuck_queues": sorted(queues.stuck),
         "of_stuck_ledger_queues": sorted(queues.stuck_ledger_queues),
+    }
+
+
+def _method_values(wanted: SagaFilter) -> Values:
+    return {
+        "of_method": wanted.failing_method,
+        "of_silent_queues": sorted(wanted.method_queues.stuck),
+        "of_silent_ledger_queues": sorted(wanted.method_queues.stuck_ledger_queues),
     }
 
 
@@ -114,7 +123,7 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
         by_state.append(_by_state(states, _marked("ix_saga_attention", "attention")))
     if wanted.unproven:
         by_state.append(_by_state(states, _marked("ix_saga_unproven", "unproven")))
-    if wanted.stalled_since is not None:
+    if wanted.stalled_since is not None or wanted.failing_method:
         by_state.append(_by_state(states, _unfinished))
     if wanted.definition_name:
         by_state.append(_by_state(states, _of_definition(wanted.definition_name, wanted.definition_version)))

@@ -32,7 +32,7 @@ from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import is_valid_time
 from amends_coordinator.ledger.sql.instants import InstantType
 from amends_coordinator.ledger.sql.membership import is_unowned
-from amends_coordinator.ledger.sql.read import locks, queues
+from amends_coordinator.ledger.sql.read import locks, open_calls, queues
 from amends_coordinator.ports.ledger.filters import NO_STEP
 from amends_coordinator.ports.ledger.waiting import FOR_SLOT
 
@@ -272,6 +272,7 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "updated": lambda row: and_(row.updated_time >= _instant("of_earliest"), row.updated_time <= _instant("of_latest")),
     "stalled": lambda row: and_(_is_unfinished(row), ~_is_busy(row), ~_awaits_busy_child(row)),
     "without_waits": _is_stuck,
+    "failing_method": open_calls.is_held_up,
 }
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     Columns = ColumnCollection[str, Any]
 
 _CALL = schema.intent.c
-_QUEUE_NAME = _CALL.method + " at " + _CALL.participant
+QUEUE_NAME = _CALL.method + " at " + _CALL.participant
 
 
 def sizes(connection: Connection, now: Instant) -> dict[WaitReason, QueueSize]:
@@ -43,7 +43,7 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     """Implement `Ledger.retries`. A backoff is short, so its saga is due before those that sleep or await a signal."""
     saga = schema.saga.c
     is_in_no_queue = or_(saga.waits_for == "", saga.due_time > now)  # `sizes` counts the others
-    saga_ids = union_all(*_due_next(is_in_no_queue))
+    saga_ids = union_all(*due_next(is_in_no_queue))
 
     has_failed = (_CALL.state == IntentState.PENDING.value, _CALL.method != "", _CALL.last_error != "")
     # A queued call stores its queue position in `next_attempt_time`, which is never after `updated_time`.
@@ -57,20 +57,20 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     }
 
 
-def _due_next(*conditions: ColumnElement[bool]) -> list[Select[Any]]:
+def due_next(*conditions: ColumnElement[bool]) -> list[Select[Any]]:
     """Select the ids of the sagas that are due next."""
     saga = schema.saga.c
     active = select(saga.id).where(text(schema.ACTIVE), saga.due_time.is_not(None), *conditions)
-    due_next = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)
+    soonest = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)
     # The index of due sagas begins with `goes_first`, so each value needs its own scan to avoid a sort.
-    return [select(due_next.where(saga.goes_first == goes_first).subquery()) for goes_first in (true(), false())]
+    return [select(soonest.where(saga.goes_first == goes_first).subquery()) for goes_first in (true(), false())]
 
 
 def failing_functions(connection: Connection, saga_ids: Sequence[SagaId] | None) -> list[FailingSaga]:
     """Implement `Ledger.failing_functions`. No payload is fetched."""
     saga = schema.saga.c
     parked = select(saga.id).where(text("attention_required")).limit(RETRY_SCAN_LIMIT).subquery()
-    candidates = union_all(*_due_next(), select(parked)) if saga_ids is None else saga_ids
+    candidates = union_all(*due_next(), select(parked)) if saga_ids is None else saga_ids
 
     name = select(saga.definition_name).where(saga.id == _CALL.saga_id).label("name")
     columns = _CALL["participant", "method", "state", "attempts", "refusals", "last_error"]
@@ -95,13 +95,13 @@ def failing_functions(connection: Connection, saga_ids: Sequence[SagaId] | None)
 def is_in_stuck_queue(row: Columns) -> ColumnElement[bool]:
     """See `QueueStates`. The first call of a queue leaves it for each attempt that is then turned away."""
     is_queued = row.waits_for.in_(bindparam("of_stuck_ledger_queues", expanding=True))
-    return or_(is_queued, _has_pending_call(row, _QUEUE_NAME.in_(bindparam("of_stuck_queues", expanding=True))))
+    return or_(is_queued, _has_pending_call(row, QUEUE_NAME.in_(bindparam("of_stuck_queues", expanding=True))))
 
 
 def is_in_moving_queue(row: Columns) -> ColumnElement[bool]:
     """See `QueueStates`."""
     is_under_way = or_(row.waits_for.startswith(FOR_SLOT), _CALL.next_attempt_time.is_(None))
-    has_call = _has_pending_call(row, _QUEUE_NAME.in_(bindparam("of_moving_queues", expanding=True)), is_under_way)
+    has_call = _has_pending_call(row, QUEUE_NAME.in_(bindparam("of_moving_queues", expanding=True)), is_under_way)
     return and_(has_call, ~_has_pending_call(row, _CALL.last_code != ""))
 
 

@@ -41,7 +41,7 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
     assert "the function waits for the signal card_updated" in page
     assert html.escape(MARKUP) in page
     assert MARKUP not in page
-    assert ">card_updated-1" in (await browser.get("/sagas")).text
+    assert ">waiting for card_updated" in (await browser.get("/sagas")).text
 
     await submit(browser, await form(browser, "Signal card_updated"), payload='{"number": "good"}')
     watched = await cli("saga watch s --step mail")

@@ -1,0 +1,65 @@
+"""Says in a few words what a listed saga is doing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends._shared.saga_functions import signal_of
+from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome
+from amends_coordinator.ports.ledger.failed_calls import is_retried
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.core.model.saga import Intent, Saga
+
+_ROLES = {Direction.ACTION: "", Direction.COMPENSATION: "the compensation of ", Direction.LOOKUP: "the lookup of "}
+
+
+def activity(saga: Saga, open_intents: Sequence[Intent]) -> str:
+    """Return `Saga.activity`. The first item of a fan-out stands for the others."""
+    subjects_by_verb: dict[str, list[str]] = {}
+    described: set[str] = set()
+    for intent in open_intents:
+        step = "its function" if intent.step == LAUNCH else declared_name(intent.step)
+        verb = _verb(saga, intent)
+        if not verb or step in described:
+            continue
+
+        described.add(step)
+        subject = _ROLES[intent.direction] + (signal_of(step) or step)
+        if verb == "retrying" and intent.step != LAUNCH:  # A launch also has an attempt for each healthy run.
+            subject += f", attempt {intent.attempt}"
+        subjects_by_verb.setdefault(verb, []).append(subject)
+
+    if subjects_by_verb or saga.state is not RUNNING:
+        return "; ".join(f"{verb} {' and '.join(subjects)}" for verb, subjects in subjects_by_verb.items())
+    if saga.is_opened:
+        return "waiting for its client"
+    return "running its function" if saga.plan.is_function and open_intents else ""
+
+
+def _verb(saga: Saga, intent: Intent) -> str:
+    if intent.state is IntentState.PARKED:
+        return "waiting for an operator at"
+    if intent.state is IntentState.WAITING:
+        return _wait_verb(saga, intent)
+    if is_retried(intent) and intent.attempt and not intent.was_held:
+        return "retrying"
+    if intent.step != LAUNCH and any(attempt.outcome is Outcome.SUCCEEDED for attempt in intent.attempts):
+        return "polling"
+    return "running" if intent.in_flight else "waiting to run"
+
+
+def _wait_verb(saga: Saga, intent: Intent) -> str:
+    """Return "" for a launch or a fan-out, which only waits for other intents."""
+    plan = saga.plan
+    if intent.step == LAUNCH or intent.step in plan.fan_outs:
+        return ""
+    if intent.is_child:
+        return "waiting for a child saga at"
+    # A list does not load the steps that a function has added.
+    is_sleep = not signal_of(intent.step) if plan.is_function else intent.step in plan.sleeps
+    return "sleeping at" if is_sleep else "waiting for"

@@ -1,0 +1,45 @@
+"""Says which sagas a method's failures hold up. `engine.failing_methods` decides whether that is an incident.
+
+A method holds a saga up if the saga has a *failed call* of that method, or is in a stuck queue for it. A saga that is
+on hold or paused does not count. A failed call is one of these:
+
+* A pending call whose last finished attempt has failed.
+* An action that has used up its attempts, while its lookup has no answer.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from amends_coordinator.core.model.states import PENDING, Direction
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.core.model.saga import Intent
+
+SAMPLE_SIZE = 8
+"""The ledger returns at most this many failed calls of a method, or open intents of a saga."""
+
+LOOKUP_ANSWERS = ("NOT_FOUND", "OK")
+"""A lookup that is still pending after one of these status codes only waits for its step's `settle_delay`."""
+
+
+class FailedCalls(NamedTuple):
+    """The number of sagas that a method holds up, and its oldest failed calls.
+
+    Calls with several attempts go first. Otherwise a few old calls that were told to wait would hide a new outage.
+    """
+
+    saga_count: int
+    oldest: Sequence[Intent]
+
+
+def awaits_answer(call: Intent) -> bool:
+    is_answered = call.direction is Direction.LOOKUP and call.last_code in LOOKUP_ANSWERS
+    return call.state is PENDING and not call.by_client and not is_answered
+
+
+def is_retried(call: Intent) -> bool:
+    """A successful poll clears both fields."""
+    return awaits_answer(call) and bool(call.last_error or call.last_code)
