@@ -76,7 +76,7 @@ def failed_case(result: Result, replay: str) -> FailedCase:
         cause = cause_of(result)
 
     return FailedCase(
-        size=(bool(case.step), len(result.kept_steps), result.timeline.count("\n")),
+        size=(bool(case.step or case.rejections), len(result.kept_steps), result.timeline.count("\n")),
         name=case.name,
         cause=f"{case.saga} {cause}",
         title=f"{case.saga}: {title}",
