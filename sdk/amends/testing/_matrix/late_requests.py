@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from amends.errors import DefinitionError
 from amends.testing._matrix.faults import LOOKUP
-from amends_coordinator.rehearsal import Answer, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from amends.testing._matrix.faults import Send
     from amends.testing._matrix.invariants import ObservedCall
     from amends.testing._runtime.fault import CallSite
+    from amends_coordinator.rehearsal import Answer
 
 
 def step_names(given: Collection[str]) -> frozenset[str]:
@@ -56,8 +56,10 @@ class LateRequests:
             if attempt.end_order is not None and calls[-1].key != attempt.key:
                 names = [_without_item(call.step) for call in calls]
                 if accepted := self.accepted.intersection(names):
+                    from amends_coordinator import rehearsal
+
                     self.dropped |= accepted
-                    return Answer(outcome=Outcome.NOT_SENT)
+                    return rehearsal.Answer(outcome=rehearsal.Outcome.NOT_SENT)
                 self.delivered.add(names[0])
             return await send()
 

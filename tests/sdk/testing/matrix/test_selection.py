@@ -33,7 +33,7 @@ def test_stride_keeps_the_scenarios_and_the_discovered_cases(matrix):
 @pytest.mark.parametrize("selection", [Selection(), Selection(sample=True)])
 def test_parts_share_one_discovery_and_run_each_unlisted_case_once(matrix, selection, monkeypatch):
     listed = matrix.cases(discover=False)
-    expected = {case.name for case in selection.of(matrix.cases())} - {case.name for case in listed[:-2]}
+    expected = {case.name for case in selection.of(matrix.cases())} - {case.name for case in listed}
     parts = [replace(case, test="test_sale") for case in selection.in_parts(listed) if isinstance(case, LateCases)]
     ran = []
     run = matrix.run
