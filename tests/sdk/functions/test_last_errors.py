@@ -85,8 +85,10 @@ async def saga_with_step(shop, work):
 
 
 @on_virtual_time
-async def test_stored_message_is_masked_escaped_and_bounded(shop, monkeypatch):
+async def test_stored_message_is_masked_escaped_and_bounded(shop, monkeypatch, caplog):
     monkeypatch.setenv("AMENDS_EXCEPTION_DETAILS", "ledger")
+    # pytest-xdist cannot send a captured log that holds a lone surrogate.
+    caplog.set_level("CRITICAL", logger="amends")
 
     async def work(card):
         raise ValueError(f"{card.number} \x1b[31m \ud800 {'é' * 100_000}")
