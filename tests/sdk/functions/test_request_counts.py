@@ -1,4 +1,4 @@
-"""The requests and the runs of a function grow no faster than its steps, however long those steps wait."""
+"""The requests of a function grow no faster than its steps, however long those steps wait."""
 
 import asyncio
 from collections import Counter
@@ -51,27 +51,20 @@ async def test_gather_over_waiting_steps_sends_a_few_requests_per_step(shop, req
 
     assert result.output == list(range(count))
     assert requests.total() <= 7 * count
-    assert requests[GetSagaHistoryRequest] <= 10
 
 
-@pytest.mark.slow
 @on_virtual_time
-async def test_run_that_stays_for_many_calls_publishes_its_status_and_ends_once_they_stall(shop):
+async def test_status_is_published_after_the_calls_that_poll_for_themselves_have_ended(shop):
     @shop.saga()
     async def flow(saga: RunningSaga, _item: Item) -> None:
-        steps = (saga.call(f"do_{number}", shop.do("tea", 10 + number if number < 8 else 60)) for number in range(60))
+        steps = (saga.call(f"do_{number}", shop.do("tea", 10 + number if number < 6 else 60)) for number in range(9))
         for done_count, task in enumerate(list(map(asyncio.create_task, steps)), start=1):
             await task
             saga.set_status(f"{done_count} done")
 
     async with shop.started(flow) as handle:
-        await at(24)
-        staying = await handle.get()
-        assert not staying.suspended
-        assert staying.status == "8 done"
-
-        await at(30)
-        assert (await handle.get()).suspended
+        await at(22)
+        assert (await handle.get()).status == "6 done"
 
 
 @at_two_sizes

@@ -38,7 +38,7 @@ class SharedPoll:
         except TimeoutError:
             return False
 
-    def wake(self, steps: list[str]) -> None:
+    def _wake(self, steps: list[str]) -> None:
         """Let these steps repeat their requests from now on."""
         self._woken.update(steps)
         for step in steps:
@@ -55,10 +55,10 @@ class SharedPoll:
                 steps = await self._coordinator.ended_steps(self._outcome_count)
                 if steps is None:
                     self._is_available = False
-                    self.wake(list(self._waiters))
+                    self._wake(list(self._waiters))
                 elif steps:
                     self._outcome_count += len(steps)
-                    self.wake(steps)
+                    self._wake(steps)
                 else:
                     await asyncio.sleep(POLL_PAUSE_S)
         except Exception as error:  # noqa: BLE001 - `Run.drive` raises it
