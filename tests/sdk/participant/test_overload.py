@@ -102,7 +102,7 @@ async def test_full_threads_do_not_limit_async_steps(serving):
         assert [type(await each.wait()) for each in blocked] == [Committed] * 3
 
 
-async def test_step_that_hangs_does_not_stop_another_saga_function(serving):
+async def test_step_that_hangs_does_not_stop_another_saga_function(serving, caplog):
     """The orders also outnumber the slots for their function's runs."""
     service = new_service(timeout_s=10 * BOUND_S)
     recovered = threading.Event()
@@ -132,6 +132,7 @@ async def test_step_that_hangs_does_not_stop_another_saga_function(serving):
 
             assert Counter(map(type, ends)) == {Committed: 10}
             assert len(charges) == 12
+            await eventually(lambda: "leaves the rest of threads=16" in caplog.text, what="the participant warns")
         finally:
             recovered.set()
 
@@ -147,8 +148,27 @@ async def test_step_whose_concurrency_needs_every_thread_gets_them(serving):
     def meet(job: Job) -> None:
         together.wait()
 
+    @service.step
+    def greet(job: Job) -> None: ...
+
     async with serving(service, 8) as client:
         assert await burst(client, saga_of(pivot=meet), 8) == {Committed: 8}
+
+
+async def test_only_def_step_gets_every_thread(serving):
+    service = new_service()
+    together = threading.Barrier(4, timeout=BOUND_S)
+
+    @service.step
+    def meet(job: Job) -> None:
+        together.wait()
+
+    @service.saga(timeout=timedelta(seconds=BOUND_S))
+    def meeting(saga: amends.SyncRunningSaga, job: Job) -> None:
+        saga.pivot(meet(job))
+
+    async with serving(service, 4) as client:
+        assert await burst(client, meeting, 4) == {Committed: 4}
 
 
 async def test_burst_of_a_healthy_step_gets_all_threads_but_one(serving):
@@ -161,6 +181,9 @@ async def test_burst_of_a_healthy_step_gets_all_threads_but_one(serving):
         running.add(job.number)
         ended.acquire(timeout=BOUND_S)
         running.remove(job.number)
+
+    @service.step
+    def greet(job: Job) -> None: ...
 
     async with serving(service, 8) as client:
         ends = asyncio.create_task(burst(client, saga_of(pivot=resize), 12))

@@ -1,19 +1,23 @@
 """Methods that hang leave threads for the others."""
 
+import asyncio
 import random
 from types import SimpleNamespace
 
 import pytest
 
 from amends._definition.options import Limit
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.participant._dispatch import limiter as limiter_module
-from amends.participant._dispatch.limiter import BUSY_S, Limiter, LimitReachedError
+from amends.participant._dispatch.limiter import BUSY_S, WARN_AFTER_S, Limiter, LimitReachedError
 from amends.participant.context import Direction
 
 pytestmark = pytest.mark.unit
 
-STEP = SimpleNamespace(direction=Direction.ACTION, time_remaining=lambda: 0)
+STEP = SimpleNamespace(step="pay", direction=Direction.ACTION, time_remaining=lambda: 0)
 """A call with no time left is turned away without a wait."""
+CHARGE = SimpleNamespace(name="Charge", sync=True, limits=())
+REFUND = SimpleNamespace(name="Refund", sync=True, limits=())
 
 
 async def start(limiter, name, count, *limits):
@@ -104,3 +108,37 @@ async def test_only_a_recent_success_at_the_limit_frees_the_spare_threads(runnin
     second_round = await start(limiter, "Charge", 20)
 
     assert len(second_round.permits) == expected
+
+
+async def test_call_from_outside_a_saga_takes_a_spare_thread():
+    limiter = Limiter(4)
+    await start(limiter, "Charge", 4)
+
+    permit = await asyncio.wait_for(limiter.acquire(CHARGE, None), timeout=10)
+
+    assert permit.is_held
+
+
+@pytest.mark.parametrize(("methods", "step"), [([CHARGE], "pay"), ([CHARGE, REFUND], LAUNCH_STEP)])
+def test_only_method_or_a_launch_gets_the_whole_capacity(methods, step):
+    limiter = Limiter(None)
+    limiter.set_methods(methods)
+
+    permits = [limiter.acquire_capacity(CHARGE, SimpleNamespace(step=step), 4) for _ in range(4)]
+
+    assert all(permit.is_held for permit in permits)
+
+
+@pytest.mark.parametrize(("queued_s", "expected"), [(WARN_AFTER_S / 2, 0), (WARN_AFTER_S, 1)])
+def test_calls_that_keep_queueing_beside_spare_room_get_one_warning(queued_s, expected, monkeypatch, caplog):
+    limiter = Limiter(None)
+    monkeypatch.setattr(limiter_module, "_now_s", lambda _: 0)
+    for _ in range(3):
+        limiter.acquire_capacity(CHARGE, STEP, 4)
+
+    for now_s in (0, queued_s, queued_s):
+        monkeypatch.setattr(limiter_module, "_now_s", lambda _, now_s=now_s: now_s)
+        with pytest.raises(LimitReachedError):
+            limiter.acquire_capacity(CHARGE, STEP, 4)
+
+    assert caplog.text.count("set concurrency= on the step") == expected

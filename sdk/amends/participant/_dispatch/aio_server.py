@@ -5,7 +5,7 @@ The handlers built here take and return messages, not bytes, so that the applica
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -28,6 +28,7 @@ from amends.participant._dispatch.call import (
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
 from amends.participant._dispatch.error_masking import failing_handler, mask_errors
 from amends.participant._dispatch.handler_contexts import ContextInThread
+from amends.participant._dispatch.local_calls import CallDetails
 from amends.participant._dispatch.step_calls import StepCalls, doubt_of_status, log
 from amends.participant._guards import Verdict
 from amends.participant.context import by_key, current_step
@@ -49,6 +50,7 @@ class ServedCalls(grpc.GenericRpcHandler):
         self._threads = threads
         self._services = tuple(services)
         self._methods: dict[str, ServedMethod] = {}
+        calls.limiter.set_methods([method for service in self._services for method in _unary_methods(service)])
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler | None:
         """Return the handler for one call."""
@@ -140,6 +142,14 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
         The server's `stop()` waits neither for the threads of cancelled calls nor for a cancelled handler's cleanup.
         """
         return await self._in_flight.wait_idle(timeout_s)
+
+
+def _unary_methods(service: ServedService) -> Iterator[ServedMethod]:
+    for method in service.descriptor.methods:
+        path = f"/{service.name}/{method.name}"
+        handler = service.handlers.service(CallDetails(path, ()))
+        if handler is not None and handler.unary_unary is not None:
+            yield served_method(path, handler.unary_unary)
 
 
 def _step_handler(

@@ -13,7 +13,7 @@ the coordinator holds back all methods together that have named the same limit. 
 second pool under the same rule.
 
 A method whose calls succeed at that limit is busy and does not hang. It leaves only one thread free, because a burst
-would otherwise take a third longer, and its last sagas might time out.
+would otherwise take a third longer, and its last sagas might time out. A server's only method leaves none.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from amends._definition.options import Limit
+from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import UnsupportedRuntimeError
+from amends.participant._wire import log
 from amends.participant.context import Direction
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable
+    from collections.abc import Generator, Iterable, Sequence
 
     from amends.participant._dispatch.call import ServedMethod
     from amends.participant.context import StepContext
@@ -57,6 +59,8 @@ MAX_SPARE_THREADS = 8
 """A method leaves at most this many threads free, however large the pool is."""
 BUSY_S = 2.0
 """A method counts as busy for this long after a success at its limit. The coordinator finds the new room by then."""
+WARN_AFTER_S = 1.0
+"""A method is reported if spare room still keeps its calls out after this long. A short burst needs no warning."""
 
 
 class LimitReachedError(Exception):
@@ -85,6 +89,7 @@ class _Usage:
     saga_waits: int = 0
     next_start_s: float = -math.inf
     busy_until_s: float = -math.inf
+    warn_at_s: float | None = None
 
     @property
     def active(self) -> int:
@@ -101,6 +106,25 @@ class _Usage:
         pool_size = self.pool.limit.concurrency
         spare_count = min(self.active, pool_size // 4, most_spare)
         return spare_count > 0 and self.pool.active + spare_count >= pool_size
+
+    def warn_of_spare_room(self, now_s: float) -> None:
+        """Explain once why calls are turned away although the pool has room."""
+        if self.pool is None or self.pool.is_full(now_s) or not self.is_full(now_s):
+            return
+
+        if self.warn_at_s is None:
+            self.warn_at_s = now_s + WARN_AFTER_S
+        elif now_s >= self.warn_at_s:
+            self.warn_at_s = math.inf
+            log.warning(
+                "calls are queued for the %s: it runs %d, and leaves the rest of %s=%d to other methods in case it "
+                "hangs. If it needs more at once, raise that limit or set concurrency= on the step. "
+                "This is logged once",
+                self.limit.name,
+                self.active,
+                self.pool.limit.name,
+                self.pool.limit.concurrency,
+            )
 
 
 @dataclass(eq=False, slots=True)
@@ -132,16 +156,25 @@ class Limiter:
         self._pool = None if threads is None else _Usage(Limit("threads", concurrency=threads))
         self._lock = threading.Lock()
         self._usages: dict[Limit, _Usage] = {}
+        self._shares: dict[Limit, _Usage] = {}  # the usages that leave spare room in a pool
         self._queues: dict[tuple[bool, str], OrderedDict[Permit, asyncio.Future[None]]] = {}
         self._arrivals = count()
         self._timer: asyncio.TimerHandle | None = None
+        self._keeps_spare_threads = True
+        self._keeps_spare_capacity = True
+
+    def set_methods(self, methods: Sequence[ServedMethod]) -> None:
+        """Keep no spare room that no other method could use. An interceptor does not know its server's methods."""
+        self._keeps_spare_threads = sum(method.sync for method in methods) > 1
+        self._keeps_spare_capacity = len(methods) > 1
 
     async def acquire(self, method: ServedMethod, step: StepContext | None) -> Permit:
         """Return a permit to `release`, or raise `LimitReachedError`. Compensations and lookups go first."""
         loop = None if self._pool is None else asyncio.get_running_loop()
         threads: tuple[_Usage, ...] = ()
         if self._pool and method.sync:
-            threads = self._pool_usages(self._pool, method)
+            # A call from outside a saga has no coordinator to queue it, so it takes any free thread.
+            threads = self._pool_usages(self._pool, method, leaves_spare=self._keeps_spare_threads and step is not None)
 
         is_action = step is None or step.direction is Direction.ACTION
         declared = tuple(map(self._usage, method.limits))
@@ -158,26 +191,29 @@ class Limiter:
 
         if not permit.is_held and (reached := self._take(permit)) is not None:
             now_s = _now_s(permit)
+            reached.warn_of_spare_room(now_s)
             is_rate = reached.limit.rate < math.inf and not reached.is_full(now_s)
             rate = reached.limit.rate / RATE_MARGIN if is_rate else None
             delay_s = max(0.0, reached.next_start_s - now_s)
             raise LimitReachedError(reached.limit.name, delay_s, rate)
         return permit
 
-    def acquire_capacity(self, method: ServedMethod, capacity: int) -> Permit:
+    def acquire_capacity(self, method: ServedMethod, step: StepContext, capacity: int) -> Permit:
         """Like `acquire`, for a slot of the server's capacity. It never waits, because a waiting call uses a slot."""
         pool = self._usage(Limit("capacity", concurrency=capacity))
-        permit = Permit(self._pool_usages(pool, method), threads=(), rank=(True, 0), loop=None)
+        usages = self._pool_usages(pool, method, leaves_spare=self._keeps_spare_capacity and step.step != LAUNCH_STEP)
+        permit = Permit(usages, threads=(), rank=(True, 0), loop=None)
         if (reached := self._take(permit)) is not None:
+            reached.warn_of_spare_room(_now_s(permit))
             raise LimitReachedError(reached.limit.name, delay_s=0.0, rate=None)
         return permit
 
-    def _pool_usages(self, pool: _Usage, method: ServedMethod) -> tuple[_Usage, _Usage]:
+    def _pool_usages(self, pool: _Usage, method: ServedMethod, *, leaves_spare: bool) -> tuple[_Usage, _Usage]:
         """The method's limit comes first, so that a method that hangs names it even while the pool is full."""
-        own = self._usage(Limit(f"{pool.limit.name} of {method.name}"))
-        has_concurrency = any(limit.concurrency < math.inf for limit in method.limits)
-        own.pool = None if has_concurrency else pool
-        return own, pool
+        limit = Limit(f"{pool.limit.name} of {method.name}")
+        if not leaves_spare or any(declared.concurrency < math.inf for declared in method.limits):
+            return self._usage(limit), pool
+        return self._shares.get(limit) or self._shares.setdefault(limit, _Usage(limit, pool)), pool
 
     def release(self, permit: Permit) -> None:
         with self._lock:

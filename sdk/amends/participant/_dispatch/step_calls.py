@@ -116,7 +116,7 @@ class StepCalls:
 
         self._in_flight = in_flight
         self._keys = KeyMemory()
-        self._limiter = Limiter(threads)
+        self.limiter = Limiter(threads)
         self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)
         self._slow_methods: set[str] = set()
@@ -144,7 +144,7 @@ class StepCalls:
                 return await run(call, None)
 
             if self._capacity:  # A retry uses a slot even while it waits for its earlier attempt, which may hang.
-                slot = self._limiter.acquire_capacity(method, self._capacity)
+                slot = self.limiter.acquire_capacity(method, step, self._capacity)
                 run = partial(_run_in_slot, slot, run)
 
             while (other := self._keys.begin(step, method.name, call.request.sent)) is not None:
@@ -166,7 +166,7 @@ class StepCalls:
             return _refuse(call, error)
         finally:
             if slot is not None:
-                self._limiter.release(slot)
+                self.limiter.release(slot)
             self._in_flight.end()
 
     def _skipped_its_guard(self, call: Call, step: StepContext) -> bool:
@@ -214,12 +214,12 @@ class StepCalls:
         return verdict
 
     async def _run_within_limits(self, call: Call, step: StepContext | None) -> Verdict:
-        permit = await self._limiter.acquire(call.method, step)
-        around_saga_wait.set(partial(self._limiter.saga_wait, permit))  # It does nothing after the release.
+        permit = await self.limiter.acquire(call.method, step)
+        around_saga_wait.set(partial(self.limiter.saga_wait, permit))  # It does nothing after the release.
         try:
             return _record_verdict(permit, await call.executor.run(self._run_timed(call, step)))
         finally:
-            self._limiter.release(permit)
+            self.limiter.release(permit)
 
     async def _run_timed(self, call: Call, step: StepContext | None) -> Verdict:
         """Run the handler in its span, and deal with a timeout that is too short for it."""
