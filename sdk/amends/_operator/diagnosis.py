@@ -10,6 +10,7 @@ from amends.v1.saga_pb2 import (
     OUTCOME_UNSPECIFIED,
     Attempt,
     Intent,
+    Outcome,
     Saga,
 )
 
@@ -46,11 +47,15 @@ def attempt_text(intent: Intent, attempt: Attempt) -> str:
 
     # The ledger keeps the status code of each attempt, but only the text of the latest error.
     later = (other for other in intent.attempts if other.number > attempt.number)
-    if all(other.outcome in (OUTCOME_UNSPECIFIED, OUTCOME_SUCCEEDED) for other in later):
-        for pattern, text in _BY_ERROR.items():
-            if match := re.match(pattern, intent.last_error):
-                return match.expand(text)
-    return _BY_STATUS.get((attempt.outcome, attempt.status_code), "returned an error")
+    is_latest = all(other.outcome in (OUTCOME_UNSPECIFIED, OUTCOME_SUCCEEDED) for other in later)
+    return failure_text(attempt.outcome, attempt.status_code, intent.last_error if is_latest else "")
+
+
+def failure_text(outcome: Outcome.ValueType, status_code: str, error: str) -> str:
+    for pattern, text in _BY_ERROR.items():
+        if match := re.match(pattern, error):
+            return match.expand(text)
+    return _BY_STATUS.get((outcome, status_code), "returned an error")
 
 
 def unproven_title(steps: Sequence[str]) -> str:

@@ -58,10 +58,10 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
     printer.print_event(ended)
     printer.print_event(FAILED_CALL)
     _, *lines = capsys.readouterr().out.splitlines()
-    first = "t-1  hold → Hold  unknown  4 ms  INTERNAL  returned \\x1b[31mNone  retry in 50 ms"
+    first = "t-1  hold → Hold  returned an error  4 ms  INTERNAL  returned \\x1b[31mNone  retry in 50 ms"
     assert lines == [
         first,
-        "t-1  hold → Hold  unknown  4 ms  attempt 2  same error  retry in 50 ms",
+        "t-1  hold → Hold  returned an error  4 ms  attempt 2  same error  retry in 50 ms",
         f"t-1  hold → Hold  rejected  4 ms  attempt 3  NOT_FOUND  no  {NO_PROOF}  retry in 50 ms",
         "t-1  COMMITTED in 9 ms",
         "    unproven at step hold: Check for a duplicate.",
@@ -97,3 +97,13 @@ def test_repair_commands_include_the_address(capsys: pytest.CaptureFixture[str])
         "t-1  dead letter  the saga  DRIVER_FAILED",
         "    amends deadletter retry t-1/1 --reason 'fixed' --coordinator 127.0.0.1:7071",
     ]
+
+
+@pytest.mark.parametrize("outcome", Outcome)
+def test_attempt_with_any_outcome_is_printed(capsys, outcome):
+    printer = EventPrinter(ledger="a ledger")
+    printer.ready("localhost:7070")
+
+    printer.print_event(replace(FAILED_CALL, outcome=outcome))
+
+    assert "hold → Hold" in capsys.readouterr().out

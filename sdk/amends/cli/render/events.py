@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from amends._operator.diagnosis import unproven_title
+from amends._operator.diagnosis import failure_text, unproven_title
 from amends._operator.labels import LAUNCH_ADVICE
 from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
 from amends._shared.repair import cause_name, resolution_advice
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
+from amends.v1.saga_pb2 import Outcome
 
 if TYPE_CHECKING:
     from amends_coordinator.bootstrap import event_feed as feed
@@ -157,11 +158,7 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
     if call.is_sleep and call.state == "SUCCEEDED":
         return line.append("slept", STATE_STYLES[call.state])
 
-    if call.outcome is None or call.state in NOTABLE_STATES:
-        line.append(call.state.lower().replace("_", " "), STATE_STYLES[call.state])
-    else:
-        outcome = call.outcome.lower().replace("_", " ")
-        line.append(outcome, OUTCOME_STYLES[outcome])
+    line.append(_result(call))
     if call.duration_us:
         line.append(f"  {duration(call.duration_us)}")
     if call.attempt > 1:
@@ -179,6 +176,18 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
             next_event = "retry"
         line.append(f"  {next_event} in {duration(max(0, call.retry_in_us))}", BUSY)
     return line
+
+
+def _result(call: feed.CallEnded) -> Text:
+    if call.outcome is None or call.state in NOTABLE_STATES:
+        return Text(call.state.lower().replace("_", " "), STATE_STYLES[call.state])
+
+    text = call.outcome.lower().replace("_", " ")
+    style = OUTCOME_STYLES.get(text, BAD)
+    is_rpc = "/" in call.method
+    if is_rpc and call.outcome in ("UNKNOWN", "NOT_SENT"):
+        text = failure_text(Outcome.Value(f"OUTCOME_{call.outcome.name}"), call.status_code, call.error)
+    return Text(text, style)
 
 
 def _wait_lines(call: feed.CallBlocked) -> Iterator[Text]:
