@@ -41,6 +41,13 @@ def test_long_chain_gives_its_direct_cause_and_its_root():
     assert origin_text(error) == " from ValueError from TimeoutError"
 
 
+def test_http_status_of_a_cause_is_named():
+    error = RuntimeError()
+    error.__cause__ = httpx.HTTPStatusError("private", request=None, response=httpx.Response(503))
+
+    assert origin_text(error) == " from HTTPStatusError after HTTP 503"
+
+
 def test_exception_that_causes_itself_has_no_cause():
     error = RuntimeError()
     error.__cause__ = error

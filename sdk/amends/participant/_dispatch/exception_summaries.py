@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import traceback
+from contextlib import suppress
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
@@ -14,6 +15,7 @@ from google.protobuf.message import Message
 
 from amends._shared.tracing import exception_message
 from amends.participant import _wire as wire
+from amends.participant._dispatch.lost_replies import exception_chain, http_statuses
 from amends.participant._dispatch.rejection_messages import rejection_message
 from amends.participant.errors import NotDone, OutcomeUnknownError, leaves_of
 
@@ -32,8 +34,7 @@ _INSTALLED_PACKAGE = re.compile(r".*(site|dist)-packages[/\\][^/\\]+")
 def origin_text(error: BaseException) -> str:
     """Return text without values, such as " from ConnectError in shop.billing.charge (line 42)"."""
     # The message of an `OutcomeUnknownError` names its cause already.
-    causes = [] if isinstance(error, OutcomeUnknownError) else _cause_names(error)
-    text = "".join(f" from {name}" for name in causes)
+    text = "" if isinstance(error, OutcomeUnknownError) else _cause_text(error)
     frames = _frames(error)
     return f"{text} in {_place(frames[0])}" if frames else text
 
@@ -66,8 +67,8 @@ def _bug_in(error: BaseException) -> BaseException:
     return next((leaf for leaf in leaves_of(error) if not isinstance(leaf, NotDone)), error)
 
 
-def _cause_names(error: BaseException) -> list[str]:
-    """Return the types of the direct cause and the root cause. A group's member counts as its cause."""
+def _cause_text(error: BaseException) -> str:
+    """Name the direct cause, the root cause and any HTTP status. A group's member counts as its cause."""
     names: list[str] = []
     link: BaseException | None = error
     for _ in range(_MAX_CAUSES):
@@ -77,7 +78,12 @@ def _cause_names(error: BaseException) -> list[str]:
         if link is not error:
             names.append(type(link).__name__)
         link = link.__cause__ if link.__suppress_context__ else link.__context__
-    return list(dict.fromkeys(names[:1] + names[-1:]))
+    text = "".join(f" from {name}" for name in dict.fromkeys(names[:1] + names[-1:]))
+
+    with suppress(AttributeError):  # An application's subclass may lack the attributes of the library's exception.
+        if statuses := http_statuses(exception_chain(error)):
+            text += f" after HTTP {statuses[0]}"
+    return text
 
 
 def _frames(error: BaseException) -> list[traceback.FrameSummary]:

@@ -62,7 +62,7 @@ def follows_lost_reply(error: BaseException) -> bool:
         return True
 
     # The status comes first, because a decline needs no readable body.
-    if statuses := _http_statuses(chain):
+    if statuses := http_statuses(chain):
         return any(status in _GATEWAY_STATUSES for status in statuses)
 
     # A JSONDecodeError has no status. After a 402, `except ValueError: raise Declined(response.text)` has only met it
@@ -75,7 +75,7 @@ def follows_lost_reply(error: BaseException) -> bool:
 def ambiguous_cause(error: BaseException) -> str | None:
     """Name a cause that is a refusal in some programs, and a lost reply in others."""
     chain = exception_chain(error)
-    if statuses := _http_statuses(chain):
+    if statuses := http_statuses(chain):
         return f"HTTP status {max(statuses)}" if max(statuses) >= HTTPStatus.INTERNAL_SERVER_ERROR else None
     if "RESOURCE_EXHAUSTED" in map(_grpc_code, chain):  # A quota is spent, or the response was too large.
         return "gRPC status RESOURCE_EXHAUSTED"
@@ -96,7 +96,7 @@ def _grpc_code(error: Any) -> str | None:
     return error.code().name if is_any_of(error, "grpc.Call", "grpc.aio.AioRpcError") else None
 
 
-def _http_statuses(chain: Sequence[BaseException]) -> list[int]:
+def http_statuses(chain: Sequence[BaseException]) -> list[int]:
     return [status for status in map(_http_status, chain) if isinstance(status, int) and status]
 
 
