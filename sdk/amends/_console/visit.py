@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import secrets
-import time
 from contextvars import ContextVar
-from typing import Any
 from urllib.parse import urlencode
 
-from cachetools import TTLCache
 from starlette.datastructures import QueryParams
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -27,7 +24,6 @@ from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 MAX_FORM_BYTES = 4 << 20
 KEPT_JOBS = 20
-HISTORY_TTL_S = 28
 _token: ContextVar[str] = ContextVar("console_token")
 """The signed-in user's token. Each request has its own task, and a bulk job inherits the value from its request."""
 
@@ -47,8 +43,6 @@ class Backend:
         self.as_user = connect(_token.get)
         self.unmasked = connect(_token.get, reveal=True)
         self.reader = Connection(config.reader) if config.reader else None
-        # The costly part of the overview, by period.
-        self.histories = TTLCache[str, Any, float](8, HISTORY_TTL_S, timer=time.monotonic)
         self.jobs: dict[str, Job] = {}
 
     def add_job(self, job: Job) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -41,55 +40,40 @@ async def overview(visit: Visit) -> Response:
     if period not in PERIODS:
         raise CommandError(f"The period must be one of {', '.join(PERIODS)}.")
 
-    history, letters, offline, holds, calls = await asyncio.gather(
-        _history(visit, period),
-        api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
-        offline_participants(visit),
-        active_holds(visit),
-        queue_statistics(visit),
-    )
-    still_since_s = time.time() - STILL_S
-    return visit.render(
-        "overview",
-        periods=PERIODS,
-        period=period,
-        groups=by_cause(letters.groups),
-        offline=offline,
-        holds=holds,
-        failing_methods=[(failing_heading(failing), failing) for failing in calls.failing_methods],
-        failing=[queue for queue in calls.queues if queue.function_error],
-        # `progress_time` is unset under a hold, or if no call waits for a slot.
-        still_queues=[queue for queue in calls.queues if 0 < queue.progress_time.seconds <= still_since_s],
-        **history,
-    )
-
-
-async def _history(visit: Visit, period: str) -> dict[str, Any]:
-    """Read the figures that search many sagas. The automatic refresh of a long period reuses them for half a minute."""
-    api = visit.api
-    history: dict[str, Any] | None = visit.backend.histories.get(period)
-    if history and period not in ("5m", "1h") and visit.request.headers.get("hx-trigger") == "live":
-        return history
-
     count, length_s = PERIODS[period]
     last = int(time.time()) // length_s + 1  # aligned buckets keep their counts between refreshes
     edges = [Timestamp(seconds=bucket * length_s) for bucket in range(last - count, last + 1)]
     request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
     stalled_request = ListSagasRequest(stalled_for=Duration(seconds=STALLED_S), without_waits=True, page_size=20)
 
-    statistics, stalled, rollbacks = await asyncio.gather(
+    current = asyncio.gather(
         api.call(api.operator.GetSagaStatistics, request),
+        api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
         find_sagas(api, stalled_request),
-        recent_rollbacks(api, edges[0]),
+        offline_participants(visit),
+        active_holds(visit),
+        queue_statistics(visit),
     )
+    found, rollbacks = await asyncio.gather(current, recent_rollbacks(api, edges[0]))
+    statistics, letters, stalled, offline, holds, calls = found
+
+    still_since_s = time.time() - STILL_S
     rows = sorted(statistics.definitions, key=lambda row: -sum(row.committed_counts) - sum(row.compensated_counts))
-    history = {
-        "edges": edges,
-        "rows": rows,
-        "committed": [sum(row.committed_counts[bucket] for row in rows) for bucket in range(count)],
-        "compensated": [sum(row.compensated_counts[bucket] for row in rows) for bucket in range(count)],
-        "stalled": stalled,
-        "rollbacks": rollbacks,
-    }
-    visit.backend.histories[period] = history
-    return history
+    return visit.render(
+        "overview",
+        periods=PERIODS,
+        period=period,
+        edges=edges,
+        rows=rows,
+        committed=[sum(row.committed_counts[bucket] for row in rows) for bucket in range(count)],
+        compensated=[sum(row.compensated_counts[bucket] for row in rows) for bucket in range(count)],
+        groups=by_cause(letters.groups),
+        stalled=stalled,
+        rollbacks=rollbacks,
+        offline=offline,
+        holds=holds,
+        failing_methods=[(failing_heading(failing), failing) for failing in calls.failing_methods],
+        failing=[queue for queue in calls.queues if queue.function_error],
+        # `progress_time` is unset under a hold, or if no call waits for a slot.
+        still_queues=[queue for queue in calls.queues if 0 < queue.progress_time.seconds <= still_since_s],
+    )
