@@ -51,6 +51,14 @@ def test_progress(saga: Saga, bar: str, words: str) -> None:
     assert progress(saga, terminal("ascii")).plain == bar.replace("█", "#").replace("░", ".")
 
 
+def test_given_up_saga_names_its_step():
+    saga = Saga(state=Saga.STATE_COMPENSATED, given_up=True, failure={"step": "charge"})
+
+    _, row = saga_rows([saga], PIPE)
+
+    assert row.plain.endswith("given up at charge")
+
+
 def test_docs_example_matches_output() -> None:
     running = Saga(saga_id="order-1044", definition_name="order", step_count=5, succeeded_step_count=2)
     running.state = Saga.STATE_RUNNING

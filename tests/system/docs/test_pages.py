@@ -157,7 +157,7 @@ def test_architecture_transcripts_match_the_core():
         play(saga_of(step("hold", needs_response=False), pivot("pay")), transcript)
 
 
-@pytest.mark.parametrize(("block", "saga", "now_ms"), [(1, stuck_saga(), 42_500), (2, reminding_function(), 22_000)])
+@pytest.mark.parametrize(("block", "saga", "now_ms"), [(2, stuck_saga(), 42_500), (3, reminding_function(), 22_000)])
 def test_timeline_example_matches_the_renderer(block, saga, now_ms):
     lines = draw(timeline(saga, micros(at(now_ms)), summarize(saga)), 100).lines()
     shown = blocks(DOCS / "guides" / "inspecting.md", "text")[block]

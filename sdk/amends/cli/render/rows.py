@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from rich.console import Console
 from rich.text import Text
 
+from amends._operator.labels import step_label
 from amends._shared.formats import LONGEST_NAME, LONGEST_WAIT, cut, cut_middle, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, QUIET, age, columns, saga_state, state_text, wait_text
 from amends.v1.saga_pb2 import Saga
@@ -91,11 +92,13 @@ def progress(saga: Saga, output: Console) -> Text:
 
 
 def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
+    failed_at = f" at {cut(step_label(saga.failure.step), LONGEST_NAME)}" if saga.failure.step else ""
     notes = [
         Text("attention required", BAD) if saga.attention_required else Text(),
         Text(cut(saga.activity, LONGEST_WAIT)),
         Text(cut(saga.function_error, LONGEST_WAIT), BAD),
         Text("abort pending", BACKWARD) if saga.abort_pending else Text(),
+        Text(f"given up{failed_at}", BACKWARD) if saga.given_up else Text(),
         Text("unproven", BACKWARD) if saga.unproven else Text(),
         Text("purged", QUIET) if saga.purged else Text(),
         Text(f"sleeps until {instant(saga.sleep_end_time)}", QUIET) if saga.HasField("sleep_end_time") else Text(),
