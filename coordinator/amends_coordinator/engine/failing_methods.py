@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Attempt, Intent
 
+POLLING = "POLLING"
+"""The reason of an attempt that raised `TryLater(..., polling=True)`."""
+
 SINGLE_FAILURES = 3
 """With a long timeout or backoff, a second attempt ends late. So this many calls with one failure each suffice."""
 
@@ -55,8 +58,12 @@ def judge(saga_count: int, calls: Iterable[Intent], before: Instant) -> FailingM
 
 
 def _failures(call: Intent) -> list[Attempt]:
-    """Return the attempts since the last successful one, newest first. Holds and functions have their own reports."""
+    """Return the attempts since the last success or poll, newest first. Holds and functions have their own reports."""
     if call.was_held or (call.step == LAUNCH and failure_of(call.attempts, call.refusals, call.last_error)):
         return []
     ended = (attempt for attempt in reversed(call.attempts) if attempt.outcome is not None)
-    return list(takewhile(lambda attempt: attempt.outcome is not Outcome.SUCCEEDED, ended))
+    return list(takewhile(_has_failed, ended))
+
+
+def _has_failed(attempt: Attempt) -> bool:
+    return attempt.outcome is not Outcome.SUCCEEDED and attempt.reason != POLLING

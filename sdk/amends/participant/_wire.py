@@ -49,13 +49,14 @@ class Refusal:
     trailers: Trailers = ()
 
 
-def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), detail: Message | None = None) -> Refusal:
+def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), *details: Message | None) -> Refusal:
     """Build a status with a truncated message."""
     text = _cut_message(text)
-    if detail is not None:
-        details = status_pb2.Status(code=code.value[0], message=text)
-        details.details.add().Pack(detail)
-        trailers = (*trailers, (headers.STATUS_DETAILS, details.SerializeToString()))
+    if any(details):
+        rich_status = status_pb2.Status(code=code.value[0], message=text)
+        for detail in filter(None, details):
+            rich_status.details.add().Pack(detail)
+        trailers = (*trailers, (headers.STATUS_DETAILS, rich_status.SerializeToString()))
     return Refusal(code=code, text=text, trailers=trailers)
 
 
@@ -79,10 +80,14 @@ def _with_reason(refusal: Rejected, participant: str, code: grpc.StatusCode, tex
 
 def try_later(refusal: TryLater) -> Refusal:
     """Encode a call that did not start, with its retry delay in `RetryInfo`."""
-    info = _retry_info(refusal.retry_after)
+    info = None
     if isinstance(refusal, Contention):
         info = error_details_pb2.ErrorInfo(domain="amends", reason="CONTENTION")
-    return status(grpc.StatusCode.UNAVAILABLE, refusal.message, ((headers.EXECUTED, "no"),), info)
+    elif refusal.polling:
+        info = error_details_pb2.ErrorInfo(domain="amends", reason="POLLING")
+
+    trailers = ((headers.EXECUTED, "no"),)
+    return status(grpc.StatusCode.UNAVAILABLE, refusal.message, trailers, info, _retry_info(refusal.retry_after))
 
 
 def _retry_info(delay: timedelta | None) -> error_details_pb2.RetryInfo | None:

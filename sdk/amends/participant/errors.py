@@ -113,15 +113,20 @@ class TryLater(NotDone):
         message: Text shown with the saga, truncated as for `Rejected`.
         retry_after: The requested delay (`google.rpc.RetryInfo`), up to the call's `maximum_delay` if it sets one, or
             else an hour. None uses the step's backoff. A negative delay counts as zero.
+        polling: The step is waiting for a result, and nothing is down. The console and the CLI then do not report the
+            step as failing.
     """
 
-    def __init__(self, message: str, retry_after: timedelta | None = None) -> None:
+    polling = False
+
+    def __init__(self, message: str, retry_after: timedelta | None = None, *, polling: bool = False) -> None:
         # Untyped callers may pass seconds.
         if not isinstance(retry_after, timedelta | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"retry_after must be a timedelta, got {retry_after!r}")
         super().__init__(message)
         self.message = str(message)
         self.retry_after = retry_after
+        self.polling = polling
 
 
 class Contention(TryLater):

@@ -43,6 +43,8 @@ async def charge(order: Order) -> None:
         raise OutcomeUnknownError("503")
     if order.answer == "busy":
         raise TryLater("<b>busy</b>")
+    if order.answer == "pending":
+        raise TryLater("not yet", timedelta(milliseconds=300), polling=True)
     if order.answer == "ABORTED":
         raise with_code(Rejected("no", reason="ABORTED"), grpc.StatusCode.ABORTED)
     code = grpc.StatusCode.NOT_FOUND if order.answer == "NO_USER" else grpc.StatusCode.FAILED_PRECONDITION
@@ -231,6 +233,17 @@ async def test_a_failing_step_is_named_and_links_to_its_sagas(client, web, waiti
     assert activities["function"] == "waiting for approved"
     assert activities["parent"] == "waiting for a child saga at approval"
     assert "must be a full method name" in (await web.get("/sagas?failing_method=charge")).text
+
+
+async def test_a_step_that_polls_is_not_failing(client, web, monkeypatch):
+    monkeypatch.setattr(engine_waits, "NOTICEABLE_US", 0)
+    handle = await client.start(retrying, Order("pending"))
+    async with asyncio.timeout(60):
+        while not any(intent.attempt_count > 2 for intent in (await handle.get()).intents):
+            await pause()
+
+    assert "All clear" in (await web.get("/")).text
+    assert "polling charge" in (await web.get("/sagas")).text
 
 
 async def test_a_stalled_saga_is_found_behind_many_waits(client, web, monkeypatch):
