@@ -11,6 +11,7 @@ import asyncio
 import logging
 import random
 from dataclasses import dataclass, fields
+from functools import partial
 from threading import Lock
 from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
@@ -27,7 +28,7 @@ from amends_coordinator.core.model.client import LAUNCH, UNTIL_ROLES, FunctionPl
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
-from amends_coordinator.core.skipped_retries import RepeatedResult
+from amends_coordinator.core.settle import RepeatedResult
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.engine import Engine
 from amends_coordinator.engine.registry.announcements import Announcement
@@ -41,6 +42,7 @@ from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
 from amends_coordinator.ledger.memory.ledger import MemoryStore
 from amends_coordinator.ledger.memory.watched import LedgerWrite, WatchedLedger
 from amends_coordinator.ports.participants import CallRequest
+from amends_coordinator.skipped_retries import with_skipped_retries
 from amends_coordinator.telemetry.logs import LogTelemetry
 
 if TYPE_CHECKING:
@@ -189,7 +191,8 @@ class RehearsedChannels(FixedChannels):
         if not repeats_for_s:
             return answer
         values = {field.name: getattr(answer, field.name) for field in fields(answer)}
-        return RepeatedResult(**values, repeats_for_us=repeats_for_s * 1e6)
+        charge_repeats = partial(with_skipped_retries, repeats_for_us=repeats_for_s * 1e6)
+        return RepeatedResult(**values, charge_repeats=charge_repeats)
 
 
 class RehearsedRegistry(Registry):

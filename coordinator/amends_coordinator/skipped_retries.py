@@ -1,4 +1,4 @@
-"""Lets a fault matrix skip the middle of a long series of failed attempts. No real transport uses it.
+"""Lets a fault matrix skip the middle of a long series of failed attempts. Only `rehearsal` imports it.
 
 The skipped attempts are charged to the budget, and their time passes as one long backoff. The last attempts before each
 limit are still made. So the call reaches the same limit at about the same time, and the usual rules end it.
@@ -7,14 +7,12 @@ limit are still made. So the call reaches the same limit at about the same time,
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from msgspec import structs
 
 from amends_coordinator.core.budget import sent_us
 from amends_coordinator.core.future_times import SKEW_US
-from amends_coordinator.core.model.answer import AttemptResult
 
 if TYPE_CHECKING:
     from amends_coordinator.core.budget import Charge
@@ -22,16 +20,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RepeatedResult(AttemptResult):
-    """A result that every retry in the next `repeats_for_us` would have too."""
-
-    repeats_for_us: float
-
-
-def with_skipped_retries(draft: Draft, intent: Intent, answer: AttemptResult, charged: Charge) -> Charge:
-    """Add the retries that a `RepeatedResult` stands for to the charge of its own attempt."""
-    if not isinstance(answer, RepeatedResult) or charged.spent:
+def with_skipped_retries(draft: Draft, intent: Intent, charged: Charge, *, repeats_for_us: float) -> Charge:
+    """Add the retries of the next `repeats_for_us` to the charge of an attempt, as if they all failed in its way."""
+    if charged.spent:
         return charged
     call = draft.plan.by_name[intent.step].call(intent.direction)
     retry = call.retry
@@ -43,7 +34,7 @@ def with_skipped_retries(draft: Draft, intent: Intent, answer: AttemptResult, ch
     # If the saga is loaded during a skip, as for a client's heartbeat, `future_times` ends that backoff early. More
     # skips would then spend the budget of a call that recovers in time.
     was_cut_short = intent.spent_us + intent.unsent_us > draft.at.now - intent.created_time + SKEW_US
-    if was_cut_short and math.isfinite(answer.repeats_for_us):
+    if was_cut_short and math.isfinite(repeats_for_us):
         return charged
 
     period_us = sent_us(intent, draft.at) + charged.delay_us
@@ -62,7 +53,7 @@ def with_skipped_retries(draft: Draft, intent: Intent, answer: AttemptResult, ch
         ((draft.saga.deadline_time - draft.at.now) // 2, period_us),  # If the call recovers, later steps need time.
     )
     attempts_left = min((left // used for left, used in limits if left > 0 and used > 0), default=0)
-    count = int(min(max(0, attempts_left - 1), answer.repeats_for_us / period_us))
+    count = int(min(max(0, attempts_left - 1), repeats_for_us / period_us))
 
     return structs.replace(
         charged,
