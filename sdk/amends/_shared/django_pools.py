@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from amends._shared.threads import in_new_thread, running_loop
+from amends._shared.threads import in_new_thread, running_loop, wait_for_result
 from amends.errors import UnsupportedRuntimeError
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def block_on(submit: Callable[[], Future[T]]) -> T:
             future.add_done_callback(lambda _: requests.put(None))
             while (held := requests.get()) is not None:
                 held.release()
-        return future.result()
+        return wait_for_result(future)
     finally:
         future.cancel()
         blocked.clear()  # tasks that the work started keep its context

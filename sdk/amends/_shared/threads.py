@@ -17,6 +17,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _Jobs: TypeAlias = "SimpleQueue[tuple[Future[Any], Callable[[], object]] | None]"
 
+_awaited: dict[threading.Thread, Future[Any]] = {}
+
 
 class _Worker(threading.Thread):
     """A daemon thread that does not pass that flag on, so the exit still waits for a thread that a handler starts."""
@@ -146,10 +148,26 @@ def _pool(_pid: int) -> SharedPool:
 
 def in_new_thread(function: Callable[[], T], *, name: str) -> Future[T]:
     """Start `function` in a daemon thread, with the caller's context variables."""
-    thread = ThreadPool(1, thread_name_prefix=name)
-    future = thread.submit(contextvars.copy_context().run, function)
-    thread.shutdown(wait=False)
+    future: Future[T] = Future()
+    job = partial(contextvars.copy_context().run, function)
+    _Worker(target=_run, args=(future, job), name=name, daemon=True).start()
     return future
+
+
+def wait_for_result(future: Future[T]) -> T:
+    """Block until the future is done, and tell `is_waking` which future this thread waits for."""
+    thread = threading.current_thread()
+    try:
+        _awaited[thread] = future
+        return future.result()
+    finally:
+        _awaited.pop(thread, None)
+
+
+def is_waking(thread: threading.Thread) -> bool:
+    """Whether a thread in `wait_for_result` is about to resume. A busy kernel may still report it as asleep."""
+    future = _awaited.get(thread)
+    return future is not None and future.done()
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from amends._shared.threads import is_waking
 from amends.testing._runtime.stacks import POOL_MODULES, callers, module_of, task_frames, thread_frames
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class Threads:
 
 def _state(thread: threading.Thread, frame: FrameType) -> object:
     """Return a value that changes whenever the thread has run, or None if it is runnable."""
-    if _is_starting_thread(frame):
+    if is_waking(thread) or _is_starting_thread(frame):
         return None
     if not HAS_PROC:
         return frame.f_code, frame.f_lasti

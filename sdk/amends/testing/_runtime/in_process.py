@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 
 from amends.participant._dispatch.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
+from amends.testing._runtime.pacing import current_call
 from amends.testing._runtime.virtual_time import handling
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ class InProcessServer:
         """Run a unary handler, propagating its exceptions."""
         await self._begin()
         if self.is_coordinator:
+            current_call.set(None)  # A handler may be the caller, but the coordinator's timers are not its own.
             return await self._unary(method, request, context)
         left_s = context.time_remaining()
         deadline_s = None if left_s is None else asyncio.get_running_loop().time() + left_s

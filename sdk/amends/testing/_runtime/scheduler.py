@@ -20,11 +20,13 @@ import asyncio
 import threading
 import time
 from collections import Counter
+from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
 from amends._shared.failure_points import is_interleaved
+from amends._shared.threads import wait_for_result
 from amends.participant.context import current_step_or_none
 from amends.testing._runtime.schedules import Point
 from amends.testing._runtime.stacks import WATCHDOG
@@ -198,9 +200,9 @@ class Scheduler:
             most_visits = MOST_SLEEPS if sleeps else MOST_VISITS
             if self._may_continue(lane, place, most_visits, continues=place == IN_SDK):
                 return
-            resumed = threading.Event()
-            lane.waiters.append(resumed.set)
-        resumed.wait()
+            resumed: Future[None] = Future()
+            lane.waiters.append(lambda: resumed.set_result(None))
+        wait_for_result(resumed)
 
     async def begin(self, lane: Lane, turn: Callable[[], Awaitable[None]]) -> None:
         """Wait for a handler's turn, unless another lane's thread or socket may keep the loop from becoming idle."""
