@@ -51,6 +51,7 @@ class ObservedCall:
     after_fault: bool = False
     saga_id: str = ""
     is_child: bool = False
+    method: str = ""
 
     def __str__(self) -> str:
         return f"{self.step}/{self.direction} (attempt {self.attempt})"
@@ -197,11 +198,24 @@ def _newest_first(history: History) -> Iterator[str]:
         for earlier in ancestors_of(step.after):
             undos = begun[step.name]
             earlier_undos = begun[earlier]
-            if undos and earlier_undos and earlier_undos[0].order < undos[0].order:
+            if not (undos and earlier_undos) or _meets_outage(history, undos[0], earlier_undos[0].order):
+                continue
+            if earlier_undos[0].order < undos[0].order:
                 yield f"{earlier} was undone before {step.name}, which depends on it"
             for undo, earlier_undo in product(undos, earlier_undos):
                 if _overlaps(undo, earlier_undo):
                     yield f"{earlier_undo} began while {undo} was under way"
+
+
+def _meets_outage(history: History, undo: ObservedCall, order: int) -> bool:
+    """Whether another step's compensation had found the target of `undo` down by then. `undo` then blocks no other."""
+    before = (call for call in history.calls if call.direction == COMPENSATION and call.order < order)
+    latest_attempts = {call.step: call for call in before if call.method and call.step != undo.step}
+    for call in latest_attempts.values():
+        has_same_service = call.method.partition("/")[0] == undo.method.partition("/")[0]
+        if (call.outcome == NOT_SENT and has_same_service) or (call.outcome == UNKNOWN and call.method == undo.method):
+            return True
+    return False
 
 
 def _children_end_first(history: History) -> Iterator[str]:

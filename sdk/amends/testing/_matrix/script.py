@@ -105,6 +105,7 @@ class Script(RunFactory):
             step=site.step,
             direction=site.direction,
             key=site.key,
+            method=site.method,
             attempt=site.attempt,
             incarnation=self.incarnation,
             order=self._next(),

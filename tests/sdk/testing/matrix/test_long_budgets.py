@@ -41,6 +41,7 @@ class Vendor:
             async with client.open("trip", saga_timeout=30 * DAY) as saga:
                 await saga.call("book", book("Oslo"))
 
+        self.book = book
         declared = Saga("trip", input=Empty, timeout=30 * DAY)
         declared.step("book", book("Oslo"), compensation_retry=retry)
         if form == "function":
@@ -119,3 +120,26 @@ def test_heartbeats_that_end_a_skip_do_not_spend_the_budget():
     vendor = Vendor(Retry(total_timeout=400 * SECOND, maximum_delay=SECOND), form="program", down_s=300)
 
     assert vendor.run("no-fault").end == "COMMITTED"
+
+
+@pytest.mark.parametrize("fault", ["reply-lost-until-parked", "request-lost-until-parked"])
+def test_compensations_that_share_an_outage_may_be_overtaken(fault):
+    """S5 lets the refund go ahead of every cancellation once one of them has spent its budget."""
+    vendor = Vendor(Retry())
+
+    @vendor.service.step
+    async def pay(name: str) -> None: ...
+
+    @pay.compensate
+    async def refund(name: str) -> None: ...
+
+    @vendor.service.saga(timeout=DAY)
+    async def tour(saga: RunningSaga, name: str) -> None:
+        await saga.call(pay(name))
+        for city in ("Oslo", "Bergen", "Bodo"):
+            await saga.call(city.lower(), vendor.book(city))
+
+    result = FaultMatrix(tour("Norway"), world=vendor.opened).run(f"tour/bodo/compensation/{fault}")
+
+    assert result.met
+    assert result.consistent, result.report()
