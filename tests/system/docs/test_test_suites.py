@@ -156,16 +156,16 @@ def test_pytest_django_runs_a_matrix_and_drops_its_database(django_project, post
         assert not connection.execute("SELECT datname FROM pg_database WHERE datname LIKE 'test_test_%'").fetchall()
 
 
-def test_django_world_refuses_to_empty_a_real_database(django_project):
+def test_django_world_refuses_to_empty_a_real_database_whatever_its_name(django_project):
     django_project.write(
         "real.py",
         "import django\nfrom django.conf import settings\n"
         "settings.configure(INSTALLED_APPS=['amends.django', 'orders'], "
-        "DATABASES={'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'shop.db'}})\n"
+        "DATABASES={'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'test_shop.db'}})\n"
         "django.setup()\nfrom test_orders import CHECKOUT\n",
     )
     output = django_project.run("python -m amends.testing real:CHECKOUT --case checkout/no-fault", status=1)
-    assert "would empty 'shop.db', which is not a test database" in output
+    assert "would empty 'test_shop.db', which is not a test database" in output
 
 
 def test_orm_call_on_the_event_loop_points_to_the_recipe(django_project):

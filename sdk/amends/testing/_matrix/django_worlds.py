@@ -63,7 +63,8 @@ def _reset(databases: Sequence[str]) -> None:
         settings = connections[alias].settings_dict
         name = str(settings["NAME"])
         has_test_name = name == str(settings["TEST"]["NAME"]) or name.startswith("test_") or "mode=memory" in name
-        if not has_test_name:
+        # A staging database may have such a name too, but a test runner also creates `mail.outbox`.
+        if not (has_test_name and hasattr(mail, "outbox")):
             raise DefinitionError(
                 f"django_world would empty {name!r}, which is not a test database. "
                 "Run the matrix in a test that is marked django_db(transaction=True)"
