@@ -96,7 +96,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     # A node id may name a case that the selection lacks, such as one that `--fault-all` has printed.
     arguments = metafunc.config.args
     ids = {argument.partition(f"::{test}[")[2].removesuffix("]") for argument in arguments} - {""}
-    named = [] if has_fixtures else list(_named_cases(selections, ids, options.fault_seed))
+    named = [] if has_fixtures else list(_named_cases(selections, ids, options.fault_seed, postpone=False))
     has_only_ids = all(argument.endswith("]") and "::" in argument for argument in arguments)
     if has_only_ids and len(named) == len(ids):
         if named:  # Otherwise the command line names only other tests.
@@ -121,7 +121,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if has_fixtures and has_only_ids:
         # pytest numbers the equal ids of two matrices.
         unlisted = {name for name in ids if name.rstrip("0123456789") not in selected_names}
-        named = list(_postponed_cases(selections, unlisted, options.fault_seed))
+        named = list(_named_cases(selections, unlisted, options.fault_seed, postpone=True))
     cases += [case for case in named if case.case.name not in selected_names]
     metafunc.parametrize(FIXTURE, cases, ids=[case.case.name for case in cases])
 
@@ -133,29 +133,21 @@ def _show_progress(matrix: AnyMatrix, config: pytest.Config) -> None:
         matrix.on_progress = ProgressLines(config.stash[TERMINAL])
 
 
-def _postponed_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int) -> Iterator[MatrixCase]:
-    """Yield a case for each name. It is looked up when its test runs, because the world needs the fixtures."""
+def _named_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int, *, postpone: bool) -> Iterator[MatrixCase]:
+    """Yield a case for each name. With `postpone`, its test looks it up, because the world needs the fixtures."""
     from amends.testing._matrix.matrix import MatrixCase
     from amends.testing._matrix.selection import LATE_DISCOVERY
 
     for matrix in matrices:
         prefix = f"{matrix.saga.name}/"
-        late: Any = matrix.case(prefix + LATE_DISCOVERY)
         for name in sorted(names):
-            if name.startswith(prefix) and LATE_DISCOVERY not in name:
-                case = replace(late, fault=name.removeprefix(prefix), only=name)
+            if not name.startswith(prefix) or LATE_DISCOVERY in name:
+                continue
+            with suppress(LookupError):  # pytest reports an id that no matrix has.
+                case: Any = matrix.case(prefix + LATE_DISCOVERY if postpone else name)
+                if postpone:
+                    case = replace(case, fault=name.removeprefix(prefix), only=name)
                 yield MatrixCase(matrix, case, seed=seed, unmet=pytest.skip)
-
-
-def _named_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int) -> Iterator[MatrixCase]:
-    from amends.testing._matrix.matrix import MatrixCase
-    from amends.testing._matrix.selection import LATE_DISCOVERY
-
-    for matrix in matrices:
-        for name in sorted(names):
-            if name.startswith(f"{matrix.saga.name}/") and LATE_DISCOVERY not in name:
-                with suppress(LookupError):  # pytest reports an id that no matrix has.
-                    yield MatrixCase(matrix, matrix.case(name), seed=seed, unmet=pytest.skip)
 
 
 def _warn_of_ignored(mark: pytest.Mark, metafunc: pytest.Metafunc) -> None:

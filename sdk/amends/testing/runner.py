@@ -203,16 +203,13 @@ def _run_jobs(jobs: Sequence[Job], workers: int) -> Iterator[JobResult]:
 
 def _with_progress(results: Iterable[JobResult], count: int) -> Iterator[JobResult]:
     show = ProgressLines(sys.stderr)
-    causes: set[str] = set()
     failed_count = 0
+    latest = ""
     for number, result in enumerate(results, 1):
-        failed_count += not result.consistent
-        if number < count:
-            for failure in result.failures:
-                if failure.cause not in causes:
-                    causes.add(failure.cause)
-                    _print(f"{failure.name} has a new finding in {failure.title}")
-            show(f"{number} of {count} cases, {failed_count} failed")
+        if result.failures:
+            failed_count += 1
+            latest = f", most recently {result.failures[0].name}"
+        show(f"{number} of {count} cases, {failed_count} failed{latest}")
         yield result
 
 

@@ -64,8 +64,6 @@ if TYPE_CHECKING:
     import grpc.aio
 
     from amends._client.client import SagaClient
-    from amends.testing._matrix.cases import FaultCase
-    from amends.testing._matrix.report import Result
     from amends.v1 import saga_pb2
 
 

@@ -33,7 +33,7 @@ SAMPLED_ONCE = REDUNDANT_FAULTS | {
 """The faults that a sample injects at one call only. Each other fault is injected at every step."""
 
 SAMPLED_ONCE_IN_FUNCTION = frozenset({"sealed-rejection", "killed-after-signal", "killed-while-waiting"})
-"""The search for a function's paths has rejected each step and checked the result. Every case replays each wait."""
+"""The search for a function's paths has rejected each step and checked the result. `no-fault` replays each wait."""
 
 ANSWERED_BY_BARRIER = frozenset(
     {
