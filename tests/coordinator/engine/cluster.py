@@ -3,21 +3,21 @@
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack
-from functools import wraps
 
-from amends.testing import run
 from amends_coordinator.engine.cluster.clock import LedgerClock
 from amends_coordinator.ledger.memory.ledger import MemoryLedger, MemoryStore
 from amends_coordinator.ports.engine import Actor
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.rehearsal import RehearsedClock
 from tests.support.engine.running import running_engine, succeed
+from tests.support.virtual_time import on_virtual_time
 
 LEASE_S = 10
 ACTOR = Actor(actor="operator", claimed_actor="", reason="test")
 
 
 def clock(offset_s=0):
+    """Return the clock that an engine needs on virtual time."""
     return RehearsedClock(asyncio.get_running_loop().time, begin=(1_800_000_000 + offset_s) * 10**6, seed="")
 
 
@@ -59,19 +59,14 @@ class Cluster(AsyncExitStack):
         return [name for name, node in self.store.nodes.items() if node.fenced]
 
 
-def on_virtual_time(test):
-    """Run an async test without parameters in virtual time. Its engine needs `clock=clock()`."""
-    return wraps(test)(lambda: run(test))
-
-
 def in_cluster(test):
-    """Run an async test in virtual time, with a new `Cluster` in place of the `cluster` fixture."""
+    """Run an async test on virtual time, and pass it a new `Cluster`."""
 
-    async def main(options):
+    async def main(**arguments):
         async with Cluster() as cluster:
-            await test(**options | {"cluster": cluster})
+            await test(cluster, **arguments)
 
-    return wraps(test)(lambda **options: run(lambda: main(options)))
+    return on_virtual_time(test, main, supplied_count=1)
 
 
 def takes(seconds):

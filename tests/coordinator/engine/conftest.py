@@ -13,11 +13,6 @@ from tests.support.engine.running import Telemetry
 
 
 @pytest.fixture
-def cluster():
-    """A placeholder for `in_cluster`."""
-
-
-@pytest.fixture
 async def bench() -> AsyncIterator[Bench]:
     """An empty registry on an open ledger."""
     ledger, clock, telemetry = CountingLedger(), ManualClock(), Telemetry()

@@ -18,10 +18,11 @@ from amends_coordinator.engine.execution.executor import Executor
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
-from tests.coordinator.engine.cluster import clock, on_virtual_time
+from tests.coordinator.engine.cluster import clock
 from tests.coordinator.engine.ledgers import Every, FaultyLedger, Once, Plan, SlowLedger
 from tests.support.engine.running import LOST, NODE, NOT_SENT, REFUSED, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import steps
+from tests.support.virtual_time import on_virtual_time
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:

@@ -15,9 +15,10 @@ from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.coordinator.engine.cluster import clock, on_virtual_time
+from tests.coordinator.engine.cluster import clock
 from tests.support.engine.running import NOT_SENT, RunningEngine, running_engine, stored, succeed
 from tests.support.scenarios.sagas import Do
+from tests.support.virtual_time import on_virtual_time
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:

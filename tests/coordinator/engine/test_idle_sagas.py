@@ -24,7 +24,7 @@ BUDGET = 1_600_000
 
 
 @asynccontextmanager
-async def rehearsed(**settings):
+async def watching_memory(**settings):
     """Yield a rehearsal, and a function that lists the sagas in memory."""
     async with Rehearsal({"steps": [NamedSteps()]}, settings=settings) as rehearsal:
 
@@ -37,7 +37,7 @@ async def rehearsed(**settings):
 
 def test_active_client_causes_no_ledger_read(monkeypatch):
     async def main():
-        async with rehearsed() as (rehearsal, loaded):
+        async with watching_memory() as (rehearsal, loaded):
             monkeypatch.setattr(WatchedLedger, "load", lambda *_: pytest.fail("the saga was read"))
             client = await RawClient(rehearsal.channel).open()
             for name in "abc":
@@ -51,7 +51,7 @@ def test_active_client_causes_no_ledger_read(monkeypatch):
 
 def test_idle_saga_leaves_memory_and_continues_later():
     async def main():
-        async with rehearsed() as (rehearsal, loaded):
+        async with watching_memory() as (rehearsal, loaded):
             client = await RawClient(rehearsal.channel).open()
             await asyncio.sleep(3)
             await RawClient(rehearsal.channel, "t").open()
@@ -71,7 +71,7 @@ def test_idle_sagas_leave_most_slots_to_others(slots, kept):
     """L2. Their short idle timeout would otherwise keep them all in memory."""
 
     async def main():
-        async with rehearsed(max_running_sagas=slots) as (rehearsal, loaded):
+        async with watching_memory(max_running_sagas=slots) as (rehearsal, loaded):
             clients = [await RawClient(rehearsal.channel, f"s{number}").open(idle_s=4) for number in range(20)]
             assert await loaded() == kept
             async with asyncio.timeout(3):  # less than a sweep interval
@@ -94,7 +94,7 @@ def slow(seconds):
 
 def test_memory_limit_unloads_the_oldest_but_never_the_only_saga():
     async def main():
-        async with rehearsed(max_running_bytes=BUDGET) as (rehearsal, loaded):
+        async with watching_memory(max_running_bytes=BUDGET) as (rehearsal, loaded):
             clients = [await RawClient(rehearsal.channel, name).open() for name in "abcdefg"]
             for client in clients[:6]:
                 await client.execute("a", request=large())
@@ -112,7 +112,7 @@ def test_large_sagas_queue_while_small_ones_commits_and_aborts_pass():
     """L1, L2, S12: each waits for longer than its idle timeout."""
 
     async def main():
-        async with rehearsed(max_running_bytes=BUDGET) as (rehearsal, _):
+        async with watching_memory(max_running_bytes=BUDGET) as (rehearsal, _):
             drivers = rehearsal._incarnation.coordinator._engine._supervisor._in_memory
             sizes, waiting = [], [await RawClient(rehearsal.channel, name).open() for name in ("commits", "aborts")]
             for client in waiting:
@@ -146,7 +146,7 @@ def test_large_parallel_steps_outlast_a_long_call_while_memory_is_full():
     """L1: the call takes longer than the SDK retries SAGA_BUSY."""
 
     async def main():
-        async with rehearsed(max_running_bytes=400_000) as (rehearsal, _), rehearsal.client.open("s") as saga:
+        async with watching_memory(max_running_bytes=400_000) as (rehearsal, _), rehearsal.client.open("s") as saga:
             saga._session._outage_limit_s = 60  # a rehearsal's client would retry for much longer
 
             async def step(number, seconds, size):
@@ -166,7 +166,7 @@ def test_heartbeats_keep_a_large_saga_open_without_loading_it():
     """S12."""
 
     async def main():
-        async with rehearsed(max_running_bytes=BUDGET) as (rehearsal, loaded):
+        async with watching_memory(max_running_bytes=BUDGET) as (rehearsal, loaded):
             client = await RawClient(rehearsal.channel).open(idle_s=30)
             await client.execute("a", request=large())
             for _ in range(10):
@@ -184,7 +184,7 @@ def test_heartbeats_keep_a_large_saga_open_without_loading_it():
 
 def test_waiting_step_keeps_no_copy_of_its_request():
     async def main():
-        async with rehearsed() as (rehearsal, _):
+        async with watching_memory() as (rehearsal, _):
             client = await RawClient(rehearsal.channel).open()
             call = client.execute("a", request=slow(1))
             await asyncio.sleep(0.5)
@@ -204,7 +204,7 @@ def variables(coroutine):
 
 def test_abort_reaches_a_saga_that_was_just_opened():
     async def main():
-        async with rehearsed() as (rehearsal, loaded):
+        async with watching_memory() as (rehearsal, loaded):
             client = await RawClient(rehearsal.channel).open()
             async with asyncio.timeout(0.5):
                 await client.abort()
@@ -218,7 +218,7 @@ def test_unloaded_saga_still_times_out():
     """S12."""
 
     async def main():
-        async with rehearsed(max_running_sagas=1) as (rehearsal, _):
+        async with watching_memory(max_running_sagas=1) as (rehearsal, _):
             client = await RawClient(rehearsal.channel).open(idle_s=2)
             async with asyncio.timeout(30):
                 assert (await client.finished()).failure.reason == "IDLE_TIMEOUT"

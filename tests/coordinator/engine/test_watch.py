@@ -27,10 +27,11 @@ from amends_coordinator.ports.engine import (
 )
 from amends_coordinator.ports.ledger import LedgerUnavailableError, StoredSaga, UnreadableSagaError
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
-from tests.coordinator.engine.cluster import clock, on_virtual_time
+from tests.coordinator.engine.cluster import clock
 from tests.support.engine.running import REFUSED, RunningEngine, running_engine, stored, succeed
 from tests.support.ledger.storage import lose_definition_of
 from tests.support.scenarios.sagas import Do, Undo
+from tests.support.virtual_time import on_virtual_time
 from tests.support.waiting import eventually, pause
 
 if TYPE_CHECKING:

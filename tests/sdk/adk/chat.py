@@ -1,7 +1,6 @@
 """A conversation with an app whose steps record their effects."""
 
 from dataclasses import dataclass
-from functools import wraps
 
 from google.adk.agents import LlmAgent
 from google.adk.tools import FunctionTool, LongRunningFunctionTool, exit_loop
@@ -11,9 +10,10 @@ from agent_shop.pipeline import cancel_order
 from agent_shop.scripted import ScriptedModel
 from amends import Rejected, Service, current_step
 from amends.adk import SagaSequence, saga_tool
-from amends.testing import Rehearsal, run
+from amends.testing import Rehearsal
 from shop.payments.v1.payments_pb2 import AuthorizeRequest
 from tests.sdk.adk.processes import KillableSessions, Process, answer, questions_in, stored_session
+from tests.support.virtual_time import on_virtual_time
 
 SERVICES = [jobs := Service("agents.Jobs")]
 effects = []
@@ -183,15 +183,13 @@ class Chat:
         return [each.response for event in self.events for each in event.get_function_responses()]
 
 
-def rehearsed(test):
-    @wraps(test)
-    def on_virtual_time(**arguments):
-        async def scenario():
-            async with Rehearsal({"jobs": SERVICES}) as rehearsal:
-                await test(**{**arguments, "chat": Chat(rehearsal)})
+def with_chat(test):
+    """Run an async test on virtual time, and pass it a new `Chat`."""
 
+    async def main(**arguments):
         effects.clear()
         hooks.clear()
-        run(scenario)
+        async with Rehearsal({"jobs": SERVICES}) as rehearsal:
+            await test(Chat(rehearsal), **arguments)
 
-    return on_virtual_time
+    return on_virtual_time(test, main, supplied_count=1)

@@ -11,8 +11,3 @@ def pytest_collectstart(collector):
 
 def pytest_itemcollected(item):
     item.add_marker(pytest.mark.filterwarnings(f"ignore:{ADK_WARNINGS}"))
-
-
-@pytest.fixture
-def chat():
-    """A placeholder that `rehearsed` replaces."""

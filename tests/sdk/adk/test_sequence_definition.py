@@ -19,7 +19,7 @@ from amends import AmendsError, StepRejected
 from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
 from amends.adk._records.history import ancestors
 from amends.adk._self_check import check_adk
-from tests.sdk.adk.chat import Job, agent, effects, note, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, note, with_chat, work
 from tests.sdk.adk.nesting import router
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking, stage
@@ -54,7 +54,7 @@ class Calling(BaseAgent):
         pytest.param("stage", "扣款", "预留", "compensated", id="other-non-ascii"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_required_tool_needs_its_own_step(chat, pauses, kind, required, ran, status):
     makers = {
         "own": lambda: Calling(name="clerk", step_name=ran),
@@ -116,7 +116,7 @@ def own_tool(name, *steps):
         ("delegated", ["preview", "charge_preview"], "charge", "compensated"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, tool, required, status):
     clerk = agent("clerk" if place == "direct" else "helper", (tool[0], {}), tool=own_tool(*tool))
     if place == "delegated":
@@ -128,7 +128,7 @@ async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, t
 
 @pytest.mark.parametrize("pauses", [False, True])
 @pytest.mark.parametrize("step", ["audit", "charge_audit"])
-@rehearsed
+@with_chat
 async def test_step_of_a_callback_does_not_replace_a_rejected_required_tool(chat, pauses, step):
     async def audit(**_):
         await current_saga().call(step, note, Job("audit"))
@@ -148,7 +148,7 @@ async def test_step_of_a_callback_does_not_replace_a_rejected_required_tool(chat
         (["reserve_price?"], "compensated"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_required_tool_counts_in_a_session_of_an_earlier_release(chat, steps, status):
     """Earlier releases recorded only which call received a step's result."""
     order = chat.sequence(agent("clerk", ("reserve", {}), tool=own_tool("reserve", *steps)), asking("b"))
@@ -158,7 +158,7 @@ async def test_required_tool_counts_in_a_session_of_an_earlier_release(chat, ste
 
 
 @pytest.mark.parametrize("has_router", [False, True])
-@rehearsed
+@with_chat
 async def test_deep_copy_runs_with_agents_of_its_own(chat, has_router):
     agents = agent("clerk", "a"), Calling(name="own", step=work.method), Calling(name="other", step_name="other")
     order = chat.sequence(*agents, asking("b"), after_commit=[stage("c")])
@@ -192,7 +192,7 @@ def test_self_check_covers_each_text(monkeypatch, name):
 
 @pytest.mark.usefixtures("unchecked")
 @pytest.mark.parametrize("name", ["_SingleTurnAgentTool", "_TaskAgentTool", "NodeInterruptedError"])
-@rehearsed
+@with_chat
 async def test_renamed_class_is_refused_before_any_step(chat, request, name):
     renamed = (vars(agent_tool) | vars(_errors))[name]
     request.addfinalizer(lambda: setattr(renamed, "__name__", name))  # `monkeypatch` cannot restore a class's name.
@@ -204,7 +204,7 @@ async def test_renamed_class_is_refused_before_any_step(chat, request, name):
 
 @pytest.mark.usefixtures("unchecked")
 @pytest.mark.parametrize(("version", "warnings"), [("2.17.9", 0), ("2.170.0", 1)])
-@rehearsed
+@with_chat
 async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, caplog, version, warnings):
     monkeypatch.setattr(google.adk, "__version__", version)
     order = chat.sequence(stage("a"))
@@ -213,7 +213,7 @@ async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, cap
 
 
 @pytest.mark.usefixtures("unchecked")
-@rehearsed
+@with_chat
 async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
     loop, has_run = asyncio.get_running_loop(), threading.Event()
 

@@ -20,7 +20,7 @@ from amends._client.step_requests import StepRequests
 from amends.errors import WaitTimeoutError
 from amends.testing import Rehearsal, run
 from tests.support.client.orders import Item, Receipt, drop, take
-from tests.support.client.rehearsed import raised, rehearsed
+from tests.support.client.rehearsed import raised, with_store
 from tests.support.client.travel import Book, CancelBooking, Charge, FindBooking, Quote, Refund
 from typed.v1 import typed_pb2 as travel
 
@@ -131,7 +131,7 @@ def test_function_steps_own_compensation_takes_a_timeout_and_a_retry(style, time
     assert attempts[0] == Receipt("a")
 
 
-@rehearsed
+@with_store
 async def test_call_takes_a_bound_call_and_a_resumed_run_may_use_the_other_form(client, store):
     async with client.open("s") as saga:
         receipt = await saga.call("a", take(Item("a")))
@@ -179,7 +179,7 @@ def test_aliases_build_the_same_requests():
     assert effects[0] == effects[1] != effects[2]
 
 
-@rehearsed
+@with_store
 async def test_misuse_is_refused_before_anything_runs(client, store):
     async def effect(saga, **options):
         async with saga.effect("a", **options):
@@ -203,7 +203,7 @@ async def test_misuse_is_refused_before_anything_runs(client, store):
     assert store.log == []
 
 
-@rehearsed
+@with_store
 async def test_saga_timeout_rolls_back_and_wait_timeout_does_not(client, store):
     async def outstay(saga):
         await saga.call("a", take(Item("a")))
@@ -225,7 +225,7 @@ async def test_saga_timeout_rolls_back_and_wait_timeout_does_not(client, store):
         assert not (await client.get(f"run-{name}")).HasField("failure")
 
 
-@rehearsed
+@with_store
 async def test_unfilled_field_of_a_function_step_is_reported_with_its_python_spelling(client, store):
     saga = Saga("s", input=Item)
     saga.step("a", drop(Receipt("a")), compensation=take)

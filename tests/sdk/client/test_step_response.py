@@ -24,7 +24,7 @@ from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN
 from amends.v1.saga_pb2 import Saga as SagaMessage
 from amends.v1.saga_service_pb2 import WaitSagaRequest
 from tests.support.client.orders import Item, Receipt, drop, take
-from tests.support.client.rehearsed import rehearsed
+from tests.support.client.rehearsed import with_store
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -49,7 +49,7 @@ last = cart.step("last", take(Item(approval.response.name)))
 cart.on_compensated("sorry", take(Item("sorry")))
 
 
-@rehearsed
+@with_store
 async def test_response_arrives_while_the_saga_runs_and_after_it_commits(client, store):
     handle = await client.start(cart, Cart(lines=["x", "y"]), saga_id="s")
     started = asyncio.get_running_loop().time()
@@ -67,7 +67,7 @@ async def test_response_arrives_while_the_saga_runs_and_after_it_commits(client,
     assert await client.handle("cart", "s").step_response("last", Receipt) == Receipt("s/last/action")
 
 
-@rehearsed
+@with_store
 async def test_step_without_a_response_gives_no_default(client, store):
     handle = await client.start(cart, Cart())
     for step, state in ((wrap, "skipped"), (extra, "failed")):
@@ -76,7 +76,7 @@ async def test_step_without_a_response_gives_no_default(client, store):
         assert (missing.value.step, missing.value.state) == (step.name, state)
 
 
-@rehearsed
+@with_store
 async def test_item_that_never_runs_ends_the_wait_while_the_saga_runs(client, store):
     saga = Saga("s", input=Cart)
     saga.for_each("lines", saga.input.lines, lambda line: take(Item(line)), when=saga.input.gift)
@@ -87,7 +87,7 @@ async def test_item_that_never_runs_ends_the_wait_while_the_saga_runs(client, st
             await (await client.start(saga, given)).step_response("lines.1", timeout=SECOND)
 
 
-@rehearsed
+@with_store
 async def test_step_that_an_operator_waives_ends_the_wait_while_the_saga_runs(client, store):
     saga = Saga("s", input=Cart)
     saga.pivot("ship", take(Item("ship")))
@@ -101,7 +101,7 @@ async def test_step_that_an_operator_waives_ends_the_wait_while_the_saga_runs(cl
         await waiting
 
 
-@rehearsed
+@with_store
 async def test_rollback_is_reported_instead_of_the_response_that_it_undid(client, store):
     handle = await client.start(cart, Cart())
     await handle.step_response(first)
@@ -113,7 +113,7 @@ async def test_rollback_is_reported_instead_of_the_response_that_it_undid(client
         await (await client.start(cart, Cart("sold-out"))).step_response(first)
 
 
-@rehearsed
+@with_store
 async def test_response_outlasts_a_restart(client, store):
     handle = await client.start(cart, Cart(), saga_id="s")
     waiting = asyncio.create_task(handle.step_response(last))
@@ -123,7 +123,7 @@ async def test_response_outlasts_a_restart(client, store):
     assert await waiting == Receipt("s/last/action")
 
 
-@rehearsed
+@with_store
 async def test_step_that_can_never_answer_is_refused_at_once(client, store):
     handle = await client.start(cart, Cart(), saga_id="s")
     by_name = client.handle("cart", "s")
@@ -138,7 +138,7 @@ async def test_step_that_can_never_answer_is_refused_at_once(client, store):
         await by_name.step_response("", Receipt)
 
 
-@rehearsed
+@with_store
 async def test_another_task_follows_a_client_driven_step(client, store):
     async with client.open("s") as saga:
         handle = client.handle("saga", "s")
@@ -153,7 +153,7 @@ async def test_another_task_follows_a_client_driven_step(client, store):
         await handle.step_response("c", Receipt)
 
 
-@rehearsed
+@with_store
 async def test_coordinator_that_ignores_the_step_is_named(client, store):
     call_once = Transport.call_once
 

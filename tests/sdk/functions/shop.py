@@ -4,10 +4,10 @@ import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial, wraps
+from functools import partial
 
 from amends import Rejected, Retry, Service, TryLater
-from amends.testing import Rehearsal, run
+from amends.testing import Rehearsal
 
 SECOND = timedelta(seconds=1)
 MINUTE = timedelta(minutes=1)
@@ -85,14 +85,6 @@ class Shop:
             (letter,) = (await handle.get()).dead_letters
         assert not any(entry.startswith("undo") for entry in self.log)
         return letter
-
-
-def on_virtual_time(test):
-    @wraps(test)
-    def blocking(**arguments):
-        run(partial(test, **arguments))
-
-    return blocking
 
 
 def now_s():

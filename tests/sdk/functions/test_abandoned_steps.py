@@ -9,7 +9,8 @@ from amends import Committed, Retry, RunningSaga, StepFailed, StepGivenUp, SyncR
 from amends.testing import OperatorRequiredError
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.sdk.functions.shop import MINUTE, SECOND, Item, at, first_of, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, SECOND, Item, at, first_of, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 

@@ -6,7 +6,8 @@ from contextlib import suppress
 import pytest
 
 from amends import Committed, RunningSaga
-from tests.sdk.functions.shop import MINUTE, Event, Item, first_of, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Event, Item, first_of, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -9,7 +9,8 @@ from amends.participant._runs.worker import _RunSession
 from amends_coordinator.engine.cluster.sweeper import Sweeper
 from amends_coordinator.engine.execution.executor import Executor
 from amends_coordinator.grpc_api.servicers.runs import RunService
-from tests.sdk.functions.shop import MINUTE, Item, at, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item, at, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -8,7 +8,8 @@ from amends import Committed, Rejected, RunningSaga, Saga, Service
 from amends.participant._runs.run import Run
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.sdk.functions.shop import MINUTE, Event, Item, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Event, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -10,7 +10,8 @@ from amends.participant._runs.replay import replay
 from amends.testing import Rehearsal
 from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
-from tests.sdk.functions.shop import HOUR, MINUTE, Item, on_virtual_time
+from tests.sdk.functions.shop import HOUR, MINUTE, Item
+from tests.support.virtual_time import on_virtual_time
 from typed.v1 import typed_pb2
 from typed.v1.typed_pb2_grpc import TravelServiceServicer
 

@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from amends import Committed, RunningSaga
-from tests.sdk.functions.shop import MINUTE, Item, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.version_matrix]
 

@@ -3,7 +3,8 @@
 import pytest
 
 from amends import Committed, Compensated, Rejected, RunningSaga, Signal, StepRejected, SyncRunningSaga
-from tests.sdk.functions.shop import MINUTE, Item, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

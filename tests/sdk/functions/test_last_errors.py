@@ -10,7 +10,8 @@ import pytest
 from amends import Rejected, Retry, RunningSaga
 from amends._operator.diagnosis import assumptions, attempt_text
 from amends.http import send
-from tests.sdk.functions.shop import SECOND, Item, on_virtual_time
+from tests.sdk.functions.shop import SECOND, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

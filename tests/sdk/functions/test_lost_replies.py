@@ -31,8 +31,9 @@ from tests.sdk.functions.lossy_server import (
     stall,
     status,
 )
-from tests.sdk.functions.shop import Item, Shop, on_virtual_time
+from tests.sdk.functions.shop import Item, Shop
 from tests.support.ports import CLOSED_ADDRESS
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -8,7 +8,8 @@ import pytest
 from amends import Committed, Rejected, RunningSaga, Signal, StepFailed
 from amends._operator.functions import function_notes
 from amends.participant._runs.worker import Worker
-from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 

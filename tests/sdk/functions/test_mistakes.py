@@ -21,7 +21,8 @@ from amends._client.step_requests import CallOptions
 from amends.participant._runs.replay import replay
 from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
-from tests.sdk.functions.shop import MINUTE, Event, Item, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Event, Item, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -23,7 +23,8 @@ from amends import (
     current_step,
 )
 from amends.testing import FaultMatrix, Rehearsal
-from tests.sdk.functions.shop import MINUTE, Item, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from amends import Committed, Retry, RunningSaga, StepFailed, SyncRunningSaga
-from tests.sdk.functions.shop import MINUTE, Item, at, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item, at
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -5,7 +5,8 @@ import pytest
 from amends import DefinitionError, Retry, RunningSaga
 from amends.testing import OperatorRequiredError, Rehearsal
 from amends.v1.saga_pb2 import RESOLUTION_HAPPENED
-from tests.sdk.functions.shop import Item, on_virtual_time
+from tests.sdk.functions.shop import Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

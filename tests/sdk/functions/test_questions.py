@@ -31,7 +31,8 @@ from amends import (
 )
 from amends.v1.saga_service_pb2 import WaitSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
-from tests.sdk.functions.shop import MINUTE, SECOND, Item, at, first_of, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, SECOND, Item, at, first_of, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -10,7 +10,8 @@ from amends._client.transport import Transport
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2 import EndRunRequest, ExecuteStepRequest, GetSagaHistoryRequest, KeepSagaAliveRequest
-from tests.sdk.functions.shop import SECOND, Item, at, now_s, on_virtual_time
+from tests.sdk.functions.shop import SECOND, Item, at, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

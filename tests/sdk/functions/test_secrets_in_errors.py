@@ -19,7 +19,8 @@ from amends import DefinitionError, Rejected, Retry, RunningSaga, Saga, Service
 from amends._operator.errors import CommandError
 from amends._operator.payloads import pack_payload
 from amends.participant._dispatch.user_functions import action_of
-from tests.sdk.functions.shop import Item, Shop, on_virtual_time
+from tests.sdk.functions.shop import Item, Shop
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

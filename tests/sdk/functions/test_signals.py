@@ -16,7 +16,8 @@ from amends import (
     SyncRunningSaga,
 )
 from amends_coordinator.engine.commands import CommandRunner
-from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, now_s, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -8,7 +8,8 @@ import pytest
 
 from amends import Committed, Rejected, RunningSaga, SyncRunningSaga, embedded
 from amends.testing import FaultMatrix
-from tests.sdk.functions.shop import MINUTE, Item, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

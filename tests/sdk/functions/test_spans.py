@@ -10,7 +10,8 @@ from opentelemetry.trace import StatusCode
 
 from amends import Committed, RunningSaga, SyncRunningSaga
 from amends.participant._runs import running_saga
-from tests.sdk.functions.shop import MINUTE, Item, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.telemetry]
 

@@ -6,7 +6,8 @@ from amends import Committed, RunningSaga, SyncRunningSaga
 from amends._shared import saga_functions
 from amends.participant._runs import run
 from amends_coordinator.core.model import client
-from tests.sdk.functions.shop import MINUTE, Item, at, on_virtual_time
+from tests.sdk.functions.shop import MINUTE, Item, at
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

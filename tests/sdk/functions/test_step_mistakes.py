@@ -7,7 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from amends import Committed, Compensated, ParticipantServer, Rejected, RunningSaga, Saga, Signal, embedded, not_
-from tests.sdk.functions.shop import Item, Shop, on_virtual_time
+from tests.sdk.functions.shop import Item, Shop
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -18,7 +18,8 @@ from amends import (
     SyncRunningSaga,
     TryLater,
 )
-from tests.sdk.functions.shop import HOUR, MINUTE, Event, Item, now_s, on_virtual_time
+from tests.sdk.functions.shop import HOUR, MINUTE, Event, Item, now_s
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from amends import Committed, RunningSaga, SyncRunningSaga
-from tests.sdk.functions.shop import HOUR, MINUTE, SECOND, Event, Item, at, on_virtual_time
+from tests.sdk.functions.shop import HOUR, MINUTE, SECOND, Event, Item, at
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 

@@ -51,8 +51,8 @@ INPUT = ScenarioInput(amount=7)
 LOST = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="lost")
 
 
-async def rehearsed(servicer: Steps, fault: NoFault, saga: ScenarioSaga) -> tuple[Rehearsal, object]:
-    """A saga, rehearsed to its end with a fault."""
+async def run_with_fault(servicer: Steps, fault: NoFault, saga: ScenarioSaga) -> tuple[Rehearsal, object]:
+    """Rehearse a saga to its end with a fault."""
     async with Rehearsal({"steps": [servicer]}, fault=fault) as rehearsal:
         if isinstance(fault, At | Writing):
             fault.rehearsal = rehearsal
@@ -69,7 +69,7 @@ def test_call_site_identifies_the_call() -> None:
             return await send()
 
     async def main() -> None:
-        await rehearsed(Steps(), Watching(), steps("a"))
+        await run_with_fault(Steps(), Watching(), steps("a"))
 
     run(main)
     assert sites == [
@@ -93,7 +93,7 @@ def test_lost_request_is_retried() -> None:
         return LOST
 
     async def main() -> None:
-        _, end = await rehearsed(servicer, At("a/action", lose), steps("a"))
+        _, end = await run_with_fault(servicer, At("a/action", lose), steps("a"))
         assert isinstance(end, Committed)
 
     run(main)
@@ -109,7 +109,7 @@ def test_lost_reply_is_retried_with_the_same_key() -> None:
         return LOST
 
     async def main() -> None:
-        await rehearsed(servicer, At("a/action", lose), steps("a"))
+        await run_with_fault(servicer, At("a/action", lose), steps("a"))
 
     run(main)
     assert [(step.key, step.attempt) for step in servicer.seen] == [("s-1/a/action", 1), ("s-1/a/action", 2)]
@@ -124,7 +124,7 @@ def test_duplicate_requests_share_one_attempt() -> None:
         return first
 
     async def main() -> None:
-        _, end = await rehearsed(servicer, At("a/action", double), steps("a"))
+        _, end = await run_with_fault(servicer, At("a/action", double), steps("a"))
         assert isinstance(end, Committed)
 
     run(main)
@@ -168,7 +168,7 @@ def test_fault_can_replace_the_answer() -> None:
         return replace(await send(), abort_reason="no more")
 
     async def main() -> None:
-        rehearsal, end = await rehearsed(Steps(), At("b/action", ask_to_abort), steps("a", "b"))
+        rehearsal, end = await run_with_fault(Steps(), At("b/action", ask_to_abort), steps("a", "b"))
         assert isinstance(end, Compensated)
         assert "reply   b/action #1 SUCCEEDED OK\n" in rehearsal.timeline()
         assert "heard   b/action #1 SUCCEEDED OK and abort: no more" in rehearsal.timeline()
@@ -183,7 +183,7 @@ def test_delayed_call_ends_at_its_deadline() -> None:
         return await send()
 
     async def main() -> None:
-        rehearsal, end = await rehearsed(Steps(), At("a/action", hold_back), steps("a"))
+        rehearsal, end = await run_with_fault(Steps(), At("a/action", hold_back), steps("a"))
         assert isinstance(end, Committed)
         heard = [entry for entry in rehearsal.journal if isinstance(entry.what, Heard)]
         assert heard[0].time_s == 2.0
@@ -238,7 +238,7 @@ def test_crash_around_a_write(when: Callable[[WriteSite], bool], before: bool, a
     servicer = Steps()
 
     async def main() -> None:
-        rehearsal, end = await rehearsed(servicer, Writing(when, before=before), steps("a", "b"))
+        rehearsal, end = await run_with_fault(servicer, Writing(when, before=before), steps("a", "b"))
         assert isinstance(end, Committed)
         starts = [entry for entry in rehearsal.journal if isinstance(entry.what, CoordinatorStarted)]
         assert [(entry.time_s, str(entry.what)) for entry in starts] == [
@@ -269,7 +269,7 @@ def test_orphaned_handlers_are_cancelled_or_run_on(orphans: Orphans, done: list[
             return await send()
 
         fault = At("a/action", kill)
-        rehearsal, end = await rehearsed(servicer, fault, steps("a"))
+        rehearsal, end = await run_with_fault(servicer, fault, steps("a"))
         assert isinstance(end, Committed)
         replies = [entry.what.answer for entry in rehearsal.journal if isinstance(entry.what, Replied)]
         assert (replies[0] is None) == (orphans is Orphans.CANCELLED)
@@ -285,7 +285,7 @@ def test_exception_in_a_fault_is_reported() -> None:
         raise LookupError("a slip of the author's")
 
     async def main() -> None:
-        await rehearsed(Steps(), At("a/action", slip), steps("a"))
+        await run_with_fault(Steps(), At("a/action", slip), steps("a"))
 
     with pytest.raises(CoordinatorFailedError, match=r"the fault raised LookupError\(\"a slip of the author's\"\)"):
         run(main)
@@ -413,7 +413,7 @@ def test_crash_before_commit_is_retried() -> None:
                 raise RuntimeError("dies here")
 
     async def main() -> None:
-        rehearsal, end = await rehearsed(servicer, Dying(), steps("a"))
+        rehearsal, end = await run_with_fault(servicer, Dying(), steps("a"))
         assert isinstance(end, Committed)
         assert any(isinstance(entry.what, Died) for entry in rehearsal.journal)
         heard = [entry.what.answer for entry in rehearsal.journal if isinstance(entry.what, Heard)]
@@ -446,7 +446,7 @@ def test_crash_cancels_other_calls_and_resets_memory() -> None:
     servicer = Waiting()
 
     async def main() -> None:
-        _, end = await rehearsed(servicer, Dying(), side_by_side("a", "b"))
+        _, end = await run_with_fault(servicer, Dying(), side_by_side("a", "b"))
         assert isinstance(end, Committed)
 
     run(main)

@@ -8,8 +8,9 @@ import pytest
 
 from amends import CoordinatorUnavailableError
 from amends._client.transport import Transport
-from amends.testing import Rehearsal, run
+from amends.testing import Rehearsal
 from tests.support.client.orders import Store
+from tests.support.virtual_time import on_virtual_time
 from typed.v1 import typed_pb2 as travel
 from typed.v1.typed_pb2_grpc import TravelServiceServicer
 
@@ -32,13 +33,15 @@ class Travel(TravelServiceServicer):
     Quote = Book = CancelBooking = FindBooking = Issue = Watch = Mail  # never called
 
 
-def rehearsed(test):
-    async def main():
+def with_store(test):
+    """Run an async test on virtual time, and pass it a client and a new `Store`."""
+
+    async def main(**arguments):
         store = Store()
         async with Rehearsal({**store.participants(), "travel": [Travel(store.log)]}) as store.rehearsal:
-            await test(store.rehearsal.client, store)
+            await test(store.rehearsal.client, store, **arguments)
 
-    return lambda: run(main)
+    return on_virtual_time(test, main, supplied_count=2)
 
 
 async def raised(manager, body):

@@ -18,7 +18,7 @@ from amends.errors import InvalidRequestError
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.definitions.versions.signal_changes import signal_changes
-from tests.system.control_flow.workshop import Decision, Job, Order, log, rehearsed, work, workshop
+from tests.system.control_flow.workshop import Decision, Job, Order, log, with_workshop, work, workshop
 
 MINUTE = timedelta(minutes=1)
 NOTE = ("note", str | None, None)
@@ -114,7 +114,7 @@ def test_changed_option_is_named_in_both_directions(old, new, difference):
     ],
     ids=["retyped", "renamed", "removed", "nullable", "new value", "looser constraint"],
 )
-@rehearsed
+@with_workshop
 async def test_field_that_an_older_saga_refuses_is_named(rehearsal, old, new, signal):
     old_saga, new_saga = checkout(old), checkout(new)
     (change,) = changes(old_saga, new_saga)
@@ -129,7 +129,7 @@ async def test_field_that_an_older_saga_refuses_is_named(rehearsal, old, new, si
     assert isinstance(await handle.wait(), amends.Committed)
 
 
-@rehearsed
+@with_workshop
 async def test_answer_that_an_older_saga_refuses_gets_a_warning(rehearsal):
     old_class = event(("paid", str | None, None))
     new_class = event(("paid", str | None, None), ("expired", str | None, None))
@@ -205,7 +205,7 @@ def test_edit_that_no_sender_notices_gets_no_warning(edit):
 
 
 @pytest.mark.parametrize("keeps_old_sender", [False, True])
-@rehearsed
+@with_workshop
 async def test_sender_that_branches_on_the_version_ships_no_unpaid_order(rehearsal, keeps_old_sender):
     client = rehearsal.client
     old = await client.start(checkout(timeout=MINUTE), Order())

@@ -24,7 +24,7 @@ from amends import (
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.system.control_flow.workshop import Decision, Job, Order, log, rehearsed, states, work
+from tests.system.control_flow.workshop import Decision, Job, Order, log, states, with_workshop, work
 
 MINUTE = timedelta(minutes=1)
 
@@ -63,7 +63,7 @@ def branching(kind):
 
 
 @pytest.mark.parametrize("kind", [Reply, ReplyModel, Value])
-@rehearsed
+@with_workshop
 async def test_one_answer_selects_its_branch_even_if_it_is_false(rehearsal, kind):
     saga = branching(kind)
     for name, value in FALSY.items():
@@ -80,7 +80,7 @@ async def test_one_answer_selects_its_branch_even_if_it_is_false(rehearsal, kind
     assert log.done == list(FALSY)
 
 
-@rehearsed
+@with_workshop
 async def test_empty_list_is_an_answer(rehearsal):
     handle = await rehearsal.client.start(branching(Reply), Order())
     await handle.signal("reply", Reply(names=[]))
@@ -89,7 +89,7 @@ async def test_empty_list_is_an_answer(rehearsal):
 
 
 @pytest.mark.parametrize("kind", [Reply, Value])
-@rehearsed
+@with_workshop
 async def test_timeout_continues_without_an_answer_or_a_failure(rehearsal, kind):
     handle = await rehearsal.client.start(branching(kind), Order())
     with pytest.raises(NoStepResponseError, match="timed_out"):
@@ -99,7 +99,7 @@ async def test_timeout_continues_without_an_answer_or_a_failure(rehearsal, kind)
     assert states(await handle.get())["reply"] == "TIMED_OUT"
 
 
-@rehearsed
+@with_workshop
 async def test_wait_past_the_pivot_continues_and_refuses_a_late_signal(rehearsal):
     saga = Saga("s", input=Order, timeout=MINUTE + timedelta(seconds=1))
     saga.pivot("ship", work(Job("slow")))
@@ -115,7 +115,7 @@ async def test_wait_past_the_pivot_continues_and_refuses_a_late_signal(rehearsal
     assert (log.done, list((await handle.get()).dead_letters)) == (["slow", "remind"], [])
 
 
-@rehearsed
+@with_workshop
 async def test_skipped_wait_has_not_timed_out(rehearsal):
     saga = Saga("s", input=Order)
     review = saga.wait_for("review", Decision, timeout=MINUTE, on_timeout="continue", when=saga.input.rush)
@@ -125,7 +125,7 @@ async def test_skipped_wait_has_not_timed_out(rehearsal):
     assert log.done == ["other"]
 
 
-@rehearsed
+@with_workshop
 async def test_operator_must_give_one_answer_and_a_sleep_takes_none(rehearsal):
     saga = Saga("s", input=Order)
     saga.pivot("ship", work(Job()))
@@ -143,7 +143,7 @@ async def test_operator_must_give_one_answer_and_a_sleep_takes_none(rehearsal):
     await handle.result()
 
 
-@rehearsed
+@with_workshop
 async def test_not_none_passes_an_answer_on_but_does_not_replace_its_guard(rehearsal):
     def reading(guard):
         saga = Saga("s", input=Order)

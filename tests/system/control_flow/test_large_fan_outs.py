@@ -9,7 +9,7 @@ from amends.testing import Rehearsal, run
 from amends_coordinator.core.model.layered_map import MAX_FLAT
 from amends_coordinator.definitions.bindings import flow
 from tests.support.work import counting_lines
-from tests.system.control_flow.workshop import Job, Order, echo, log, rehearsed, states, work, workshop
+from tests.system.control_flow.workshop import Job, Order, echo, log, states, with_workshop, work, workshop
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ sizes = []
 
 
 @pytest.mark.parametrize("source", ["input", "response", "fan_out"])
-@rehearsed
+@with_workshop
 async def test_each_list_is_parsed_a_few_times_and_not_per_item(rehearsal, source):
     saga, order = Saga("s", input=Order), Order(jobs=[Job(f"job-{number}") for number in range(50)])
     if source == "fan_out":
@@ -42,7 +42,7 @@ async def test_each_list_is_parsed_a_few_times_and_not_per_item(rehearsal, sourc
     assert 0 < sum(sizes) < 10 * len((await rehearsal.client.get(end.saga_id)).input.value)
 
 
-@rehearsed
+@with_workshop
 async def test_fan_out_over_responses_skips_the_items_that_failed(rehearsal):
     saga = Saga("s", input=Order)
     first = saga.for_each("first", saga.input.jobs, work, kind="retriable", best_effort=True, concurrency=1)
@@ -51,7 +51,7 @@ async def test_fan_out_over_responses_skips_the_items_that_failed(rehearsal):
     assert log.done == ["a", "b", "c", "A", "B", "C"]
 
 
-@rehearsed
+@with_workshop
 async def test_watch_of_a_large_saga_skips_versions_and_ends_at_once(rehearsal):
     saga = Saga("s", input=Order)
     saga.for_each("each", saga.input.jobs, work, concurrency=1)
@@ -95,7 +95,7 @@ def test_work_per_item_is_flat_over_the_responses_of_a_fan_out():
 
 
 @pytest.mark.parametrize("refused", [None, 70])
-@rehearsed
+@with_workshop
 async def test_answers_that_arrive_together_share_a_write(rehearsal, refused):
     """S4: every item that ran is undone once, also if the refusal is in the middle of a batch."""
     saga = Saga("s", input=Order)

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from amends import Saga, is_one_of, is_set, not_
 from amends.cli.app import app
 from amends_coordinator.definitions.validation.registration import resolve
-from tests.system.control_flow.workshop import Decision, Job, Order, echo, log, progress, rehearsed, work
+from tests.system.control_flow.workshop import Decision, Job, Order, echo, log, progress, with_workshop, work
 
 SECOND = timedelta(seconds=1)
 
@@ -103,7 +103,7 @@ def build(add_source, condition, **options):
 
 
 @pytest.mark.parametrize("case", UNINTENDED)
-@rehearsed
+@with_workshop
 async def test_step_that_runs_for_lack_of_a_response_gets_a_warning(rehearsal, case):
     add_source, condition, cause = UNINTENDED[case]
 
@@ -115,7 +115,7 @@ async def test_step_that_runs_for_lack_of_a_response_gets_a_warning(rehearsal, c
 
 
 @pytest.mark.parametrize("case", UNINTENDED)
-@rehearsed
+@with_workshop
 async def test_missing_ok_removes_the_warning_and_keeps_the_version(rehearsal, case):
     add_source, condition, _ = UNINTENDED[case]
     saga = build(add_source, condition, missing_ok=True)
@@ -128,7 +128,7 @@ async def test_missing_ok_removes_the_warning_and_keeps_the_version(rehearsal, c
 
 
 @pytest.mark.parametrize("case", SAFE)
-@rehearsed
+@with_workshop
 async def test_safe_condition_gets_no_warning(rehearsal, case):
     await rehearsal.run(build(*SAFE[case]), Order())
 
@@ -136,7 +136,7 @@ async def test_safe_condition_gets_no_warning(rehearsal, case):
     assert ("reader" in log.done) == case.startswith("asks")
 
 
-@rehearsed
+@with_workshop
 async def test_on_compensated_step_may_find_any_forward_step_without_a_response(rehearsal):
     saga = Saga("s", input=Order)
     saga.step("first", work(Job("refuse")))

@@ -40,7 +40,7 @@ from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.system.control_flow.workshop import Job, Order, log, rehearsed, states, work
+from tests.system.control_flow.workshop import Job, Order, log, states, with_workshop, work
 
 pytestmark = pytest.mark.virtual_time
 
@@ -125,7 +125,7 @@ async def send_without_sdk(rehearsal, kind, **fields):
 
 
 @pytest.mark.parametrize(("delay_s", "state"), [(1, None), (30, "WAITING")])
-@rehearsed
+@with_workshop
 async def test_pending_is_ignored_before_and_after_the_answer(rehearsal, delay_s, state):
     """It lacks the receipt that the next step needs."""
     handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
@@ -142,7 +142,7 @@ async def test_pending_is_ignored_before_and_after_the_answer(rehearsal, delay_s
         await handle.signal(paid, DECLINED)
 
 
-@rehearsed
+@with_workshop
 async def test_declined_after_pending_rolls_back(rehearsal):
     """A rejection needs no receipt either."""
     handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
@@ -157,14 +157,14 @@ async def test_declined_after_pending_rolls_back(rehearsal):
     await assert_ignored(rehearsal)
 
 
-@rehearsed
+@with_workshop
 async def test_rejected_if_is_tested_first(rehearsal):
     handle = await rehearsal.client.start(waiting(rejected_if=lambda payment: is_set(payment.receipt)), Order())
     await handle.signal("payment", PAID)
     assert (await handle.wait()).reason == "SIGNAL_REJECTED"
 
 
-@rehearsed
+@with_workshop
 async def test_pending_does_not_extend_the_timeout(rehearsal):
     handle = await rehearsal.client.start(waiting(), Order(), saga_id="s")
     for _ in range(5):
@@ -183,7 +183,7 @@ async def test_pending_does_not_extend_the_timeout(rehearsal):
     ("options", "state"),
     [({"on_timeout": "continue"}, "TIMED_OUT"), ({"best_effort": True}, "FAILED"), ({}, "SKIPPED")],
 )
-@rehearsed
+@with_workshop
 async def test_pending_is_ignored_after_a_wait_has_ended_without_an_answer(rehearsal, options, state):
     saga = Saga("s", input=Order)
     saga.wait_for("payment", Payment, timeout=MINUTE, until=is_paid, when=saga.input.rush, **options)
@@ -194,7 +194,7 @@ async def test_pending_is_ignored_after_a_wait_has_ended_without_an_answer(rehea
     await assert_ignored(rehearsal)
 
 
-@rehearsed
+@with_workshop
 async def test_only_the_answer_closes_the_dead_letter_of_a_parked_wait(rehearsal):
     saga = Saga("s", input=Order)
     saga.pivot("ship", work(Job()))
@@ -208,7 +208,7 @@ async def test_only_the_answer_closes_the_dead_letter_of_a_parked_wait(rehearsal
 
 
 @pytest.mark.parametrize("options", [{}, {"on_timeout": "continue"}, {"best_effort": True}], ids=str)
-@rehearsed
+@with_workshop
 async def test_timeout_counts_the_signals_before_and_during_the_wait(rehearsal, options):
     saga = Saga("s", input=Order)
     saga.sleep("rest", MINUTE)
@@ -228,14 +228,14 @@ async def test_timeout_counts_the_signals_before_and_during_the_wait(rehearsal, 
 @pytest.mark.parametrize(
     ("options", "error"), [({}, "no signal arrived within the step's timeout"), ({"on_timeout": "continue"}, "")]
 )
-@rehearsed
+@with_workshop
 async def test_timeout_without_signals_names_none(rehearsal, options, error):
     handle = await rehearsal.client.start(waiting(**options), Order())
     await handle.wait()
     assert payment_of(await handle.get()).last_error == error
 
 
-@rehearsed
+@with_workshop
 async def test_timeout_of_the_saga_names_each_wait_that_ignored_a_signal(rehearsal):
     saga = Saga("s", input=Order, timeout=MINUTE)
     for name in ("payment", "silent", "refund"):
@@ -248,7 +248,7 @@ async def test_timeout_of_the_saga_names_each_wait_that_ignored_a_signal(rehears
     assert (end.reason, end.failure.message) == ("TIMED_OUT", f"{SAGA_TIMEOUT}; {ignored('1 signal')}; {refund}")
 
 
-@rehearsed
+@with_workshop
 async def test_dead_letters_of_both_timeouts_have_the_count(rehearsal):
     saga = Saga("s", input=Order, timeout=MINUTE)
     saga.pivot("ship", work(Job("slow")))
@@ -260,7 +260,7 @@ async def test_dead_letters_of_both_timeouts_have_the_count(rehearsal):
     assert errors == [f"{timeout}; {ignored('1 signal')}" for timeout in (SAGA_TIMEOUT, NO_MATCH)]
 
 
-@rehearsed
+@with_workshop
 async def test_timeout_of_a_parent_has_the_count_in_the_child_and_in_its_step(rehearsal):
     child = Saga("child", input=Order)
     child.wait_for("payment", Payment, until=is_paid)
@@ -276,7 +276,7 @@ async def test_timeout_of_a_parent_has_the_count_in_the_child_and_in_its_step(re
     assert [intent.last_error for intent in (await handle.get()).intents] == [message]
 
 
-@rehearsed
+@with_workshop
 async def test_abort_keeps_its_reason(rehearsal):
     handle = await rehearsal.client.start(waiting(), Order())
     await handle.signal("payment", PENDING)
@@ -286,7 +286,7 @@ async def test_abort_keeps_its_reason(rehearsal):
 
 
 @pytest.mark.parametrize("count", [7, 40])
-@rehearsed
+@with_workshop
 async def test_concurrent_signals_are_each_counted_up_to_ten(rehearsal, count):
     handle = await rehearsal.client.start(checkout, Order(), saga_id="s")
     await asyncio.gather(*(handle.signal(paid, PENDING) for _ in range(count)))
@@ -320,7 +320,7 @@ class Reply:
     progress: str | None = None
 
 
-@rehearsed
+@with_workshop
 async def test_first_of_several_answers_needs_one_answer_only_from_a_signal_that_counts(rehearsal):
     saga = Saga("s", input=Order)
     saga.wait_for_first("payment", Reply, until=lambda reply: is_set(reply.receipt))
@@ -334,7 +334,7 @@ async def test_first_of_several_answers_needs_one_answer_only_from_a_signal_that
     await handle.result()
 
 
-@rehearsed
+@with_workshop
 async def test_until_tests_an_enum_of_a_protobuf_signal(rehearsal):
     saga = Saga("s", input=Order)
     answer = saga.wait_for("payment", Field, until=lambda field: is_one_of(field.kind, Field.TYPE_BOOL))
@@ -345,7 +345,7 @@ async def test_until_tests_an_enum_of_a_protobuf_signal(rehearsal):
     assert await handle.step_response(answer) == Field(kind=Field.TYPE_BOOL)
 
 
-@rehearsed
+@with_workshop
 async def test_response_says_whether_the_signal_was_ignored(rehearsal):
     await rehearsal.client.start(checkout, Order(), saga_id="s")
     assert (await send_without_sdk(rehearsal, Payment, status="pending")).ignored

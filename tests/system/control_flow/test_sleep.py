@@ -23,8 +23,8 @@ from tests.system.control_flow.workshop import (
     Order,
     log,
     progress,
-    rehearsed,
     states,
+    with_workshop,
     work,
     workshop,
 )
@@ -42,7 +42,7 @@ async def stalled(rehearsal):
 
 
 @pytest.mark.parametrize("down_s", [None, 5, 90])
-@rehearsed
+@with_workshop
 async def test_crash_neither_restarts_nor_shortens_a_sleep(rehearsal, down_s):
     began_s = asyncio.get_running_loop().time()
     handle = await rehearsal.client.start(cooling, Order(), saga_id="s")
@@ -56,7 +56,7 @@ async def test_crash_neither_restarts_nor_shortens_a_sleep(rehearsal, down_s):
     assert states(await handle.get())["cool_off"] == "SUCCEEDED"
 
 
-@rehearsed
+@with_workshop
 async def test_sleeping_saga_shows_its_sleep_and_is_not_stalled(rehearsal):
     handle = await rehearsal.client.start(cooling, Order())
     await asyncio.sleep(30)
@@ -71,7 +71,7 @@ async def test_sleeping_saga_shows_its_sleep_and_is_not_stalled(rehearsal):
     assert not (await handle.get()).HasField("sleep_end_time")
 
 
-@rehearsed
+@with_workshop
 async def test_sleep_does_not_hide_a_stalled_branch(rehearsal):
     saga = Saga("s", input=Order)
     saga.sleep("nap", MINUTE)
@@ -83,7 +83,7 @@ async def test_sleep_does_not_hide_a_stalled_branch(rehearsal):
 
 
 @pytest.mark.parametrize("delay_s", [0, 30])
-@rehearsed
+@with_workshop
 async def test_sleep_refuses_signals_and_an_early_one_for_a_later_step_does_not_end_it(rehearsal, delay_s):
     saga = Saga("s", input=Order)
     saga.step("hold", work(Job("slow")))
@@ -99,7 +99,7 @@ async def test_sleep_refuses_signals_and_an_early_one_for_a_later_step_does_not_
     await handle.result()
 
 
-@rehearsed
+@with_workshop
 async def test_abort_ends_a_sleep_at_once(rehearsal):
     handle = await rehearsal.client.start(cooling, Order())
     await asyncio.sleep(10)
@@ -109,7 +109,7 @@ async def test_abort_ends_a_sleep_at_once(rehearsal):
     assert (saga.state, states(saga)["cool_off"], log.undone) == (saga.STATE_COMPENSATED, "DROPPED", ["hold"])
 
 
-@rehearsed
+@with_workshop
 async def test_failure_in_a_parallel_branch_ends_a_sleep(rehearsal):
     saga = Saga("s", input=Order)
     saga.sleep("nap", 50 * MINUTE)
@@ -120,7 +120,7 @@ async def test_failure_in_a_parallel_branch_ends_a_sleep(rehearsal):
     assert (end.reason, log.undone) == ("CLOSED", ["slow"])
 
 
-@rehearsed
+@with_workshop
 async def test_sleep_past_the_pivot_does_not_use_up_the_timeout(rehearsal):
     saga = Saga("s", input=Order, timeout=MINUTE)
     saga.pivot("ship", work(Job("slow")))
@@ -132,7 +132,7 @@ async def test_sleep_past_the_pivot_does_not_use_up_the_timeout(rehearsal):
 
 
 @pytest.mark.parametrize(("rush", "state", "took_s"), [(True, "SUCCEEDED", 60), (False, "SKIPPED", 0)])
-@rehearsed
+@with_workshop
 async def test_conditional_sleep_as_the_only_step(rehearsal, rush, state, took_s):
     saga = Saga("s", input=Order)
     saga.sleep("nap", MINUTE, when=saga.input.rush)
@@ -142,7 +142,7 @@ async def test_conditional_sleep_as_the_only_step(rehearsal, rush, state, took_s
     assert took_s <= (ended.end_time.ToDatetime() - ended.create_time.ToDatetime()).total_seconds() < took_s + 2
 
 
-@rehearsed
+@with_workshop
 async def test_sleep_runs_under_a_hold_and_the_next_call_waits(rehearsal):
     operator = OperatorServiceStub(rehearsal.channel)
     handle = await rehearsal.client.start(cooling, Order())
@@ -155,7 +155,7 @@ async def test_sleep_runs_under_a_hold_and_the_next_call_waits(rehearsal):
         await handle.result()
 
 
-@rehearsed
+@with_workshop
 async def test_client_driven_saga_says_why_it_cannot_sleep(rehearsal):
     async with rehearsal.client.open("s", name="s") as saga:
         with pytest.raises(DefinitionError, match=r"declare the saga with amends\.Saga"):
@@ -163,7 +163,7 @@ async def test_client_driven_saga_says_why_it_cannot_sleep(rehearsal):
         assert not hasattr(saga, "nap")
 
 
-@rehearsed
+@with_workshop
 async def test_cli_shows_a_sleep(rehearsal):
     def shown(saga):
         output = console(text := io.StringIO())

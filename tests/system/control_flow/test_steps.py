@@ -3,7 +3,7 @@
 import pytest
 
 from amends import Committed, InvalidRequestError, Saga, is_one_of, is_set, not_
-from tests.system.control_flow.workshop import Job, Order, Size, echo, log, rehearsed, states, work
+from tests.system.control_flow.workshop import Job, Order, Size, echo, log, states, with_workshop, work
 
 
 @pytest.mark.parametrize(
@@ -14,7 +14,7 @@ from tests.system.control_flow.workshop import Job, Order, Size, echo, log, rehe
         (Order(extra=Job(), names=["a"]), ["calm", "extra", "names"]),
     ],
 )
-@rehearsed
+@with_workshop
 async def test_only_steps_whose_condition_holds_run_and_are_compensated(rehearsal, order, expected):
     saga = Saga("s", input=Order)
     read = saga.read_only("read", echo(saga.input))
@@ -32,7 +32,7 @@ async def test_only_steps_whose_condition_holds_run_and_are_compensated(rehearsa
     assert found["rush"] == found["apologize"] == ("SUCCEEDED" if order.rush else "SKIPPED")
 
 
-@rehearsed
+@with_workshop
 async def test_saga_with_nothing_to_do_commits_at_once_with_empty_fields(rehearsal):
     saga = Saga("s", input=Order, output=Order)
     each = saga.for_each("each", saga.input.jobs, work)
@@ -41,7 +41,7 @@ async def test_saga_with_nothing_to_do_commits_at_once_with_empty_fields(rehears
     assert await rehearsal.client.run(saga, Order(), saga_id="s") == Committed("s", Order())
 
 
-@rehearsed
+@with_workshop
 async def test_fan_out_keeps_item_order_and_its_concurrency(rehearsal):
     saga = Saga("s", input=Order, output=Order)
     first = saga.for_each("first", saga.input.names, lambda name: work(Job(name)), concurrency=3)
@@ -54,7 +54,7 @@ async def test_fan_out_keeps_item_order_and_its_concurrency(rehearsal):
     assert log.keys[:12] == [f"s/first.{index}/action" for index in range(12)]
 
 
-@rehearsed
+@with_workshop
 async def test_rejected_item_stops_the_fan_out_and_undoes_the_others(rehearsal):
     saga = Saga("s", input=Order)
     saga.step("before", work(Job("before")))
@@ -66,7 +66,7 @@ async def test_rejected_item_stops_the_fan_out_and_undoes_the_others(rehearsal):
     assert (await rehearsal.client.get(end.saga_id)).succeeded_step_count == 1
 
 
-@rehearsed
+@with_workshop
 async def test_item_compensation_reads_its_own_item_response_and_key(rehearsal):
     saga = Saga("s", input=Order)
     for name, source in (("a", lambda s: s.item), ("b", lambda s: s.response.name), ("c", lambda _: saga.action_key)):
@@ -77,7 +77,7 @@ async def test_item_compensation_reads_its_own_item_response_and_key(rehearsal):
     assert log.done[6:] == ["s/c.1/action", "s/c.0/action", "Y", "X", "y", "x"]
 
 
-@rehearsed
+@with_workshop
 async def test_list_over_the_limit_runs_no_item(rehearsal):
     direct, computed, order = Saga("direct", input=Order), Saga("computed", input=Order), Order(jobs=[Job()] * 1001)
     direct.for_each("each", direct.input.jobs, work)
@@ -89,7 +89,7 @@ async def test_list_over_the_limit_runs_no_item(rehearsal):
 
 
 @pytest.mark.parametrize(("job", "error"), [("refuse", "not today"), ("down", "closed for lunch")])
-@rehearsed
+@with_workshop
 async def test_best_effort_failure_is_visible_and_the_saga_commits(rehearsal, job, error):
     saga = Saga("s", input=Order, output=Order)
     hint = saga.read_only("hint", work(Job(job)), best_effort=True)
@@ -104,7 +104,7 @@ async def test_best_effort_failure_is_visible_and_the_saga_commits(rehearsal, jo
 
 
 @pytest.mark.parametrize(("job", "done"), [("fine", ["fine"]), ("refuse", ["reject the order"])])
-@rehearsed
+@with_workshop
 async def test_undo_only_step_runs_only_in_a_rollback(rehearsal, job, done):
     saga = Saga("s", input=Order)
     saga.undo_only("order", work(Job("reject the order")))

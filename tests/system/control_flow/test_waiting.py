@@ -9,7 +9,7 @@ from amends import InvalidRequestError, Saga, SagaNotFoundError, SignalConflictE
 from amends.testing import StandsStillError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.system.control_flow.workshop import Decision, Job, Order, log, progress, rehearsed, states, work
+from tests.system.control_flow.workshop import Decision, Job, Order, log, progress, states, with_workshop, work
 
 MINUTE = timedelta(minutes=1)
 YES, NO = Decision(approved=True, by="manager"), Decision(approved=False)
@@ -25,7 +25,7 @@ def drivers():
 
 
 @pytest.mark.parametrize(("delay_s", "state"), [(0, None), (30, "WAITING")])
-@rehearsed
+@with_workshop
 async def test_signal_is_stored_once_and_survives_a_crash(rehearsal, delay_s, state):
     handle = await rehearsal.client.start(approval, Order(), saga_id="s")
     await asyncio.sleep(delay_s)
@@ -42,14 +42,14 @@ async def test_signal_is_stored_once_and_survives_a_crash(rehearsal, delay_s, st
     assert [(entry.verb, entry.reason) for entry in audit.audit_entries] == [("SignalSaga", "within budget")]
 
 
-@rehearsed
+@with_workshop
 async def test_rejecting_signal_compensates(rehearsal):
     handle = await rehearsal.client.start(approval, Order())
     await handle.signal(decision, NO)
     assert ((await handle.wait()).reason, log.undone) == ("SIGNAL_REJECTED", ["slow"])
 
 
-@rehearsed
+@with_workshop
 async def test_timeout_compensates_and_a_later_signal_is_refused(rehearsal):
     end = await rehearsal.run(approval, Order())
     assert (end.reason, log.undone) == ("SIGNAL_TIMED_OUT", ["slow"])
@@ -57,7 +57,7 @@ async def test_timeout_compensates_and_a_later_signal_is_refused(rehearsal):
         await rehearsal.client.signal(end.saga_id, decision, YES)
 
 
-@rehearsed
+@with_workshop
 async def test_invalid_signal_changes_nothing(rehearsal):
     handle = await rehearsal.client.start(approval, Order())
     for step, message, error in (
@@ -72,7 +72,7 @@ async def test_invalid_signal_changes_nothing(rehearsal):
     assert "decision" not in states(await handle.get())
 
 
-@rehearsed
+@with_workshop
 async def test_timeout_past_the_pivot_parks_until_the_signal_arrives(rehearsal):
     saga = Saga("s", input=Order)
     saga.pivot("ship", work(Job()))
@@ -93,7 +93,7 @@ def polling(needed):
     return saga
 
 
-@rehearsed
+@with_workshop
 async def test_polling_keeps_the_last_response_and_ignores_downtime(rehearsal):
     handle = await rehearsal.client.start(polling(3), Order(), saga_id="s")
     await asyncio.sleep(30)
@@ -102,7 +102,7 @@ async def test_polling_keeps_the_last_response_and_ignores_downtime(rehearsal):
     assert await handle.result() == Job("poll 3")
 
 
-@rehearsed
+@with_workshop
 async def test_polling_ends_at_its_timeout_and_compensates(rehearsal):
     end = await rehearsal.run(polling(99), Order())
     assert (end.reason, log.undone) == ("POLL_TIMED_OUT", ["machine"])

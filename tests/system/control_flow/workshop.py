@@ -1,14 +1,13 @@
 """A scriptable participant. A job's name decides what happens to it."""
 
 import asyncio
-import inspect
 from dataclasses import dataclass, field
 from enum import Enum
-from functools import wraps
 
 from amends import Rejected, Service, TryLater, current_step
-from amends.testing import Rehearsal, run
+from amends.testing import Rehearsal
 from amends.v1 import saga_pb2
+from tests.support.virtual_time import on_virtual_time
 
 
 class Size(Enum):
@@ -86,21 +85,15 @@ async def progress(job: Job) -> Decision:
     return Decision(approved=len(log.polls) >= int(job.name), by=f"poll {len(log.polls)}")
 
 
-def rehearsed(test):
-    """Run an async test on virtual time, and pass it a rehearsal before its parameters."""
+def with_workshop(test):
+    """Run an async test on virtual time, and pass it a rehearsal of the workshop."""
 
-    @wraps(test)
-    def on_virtual_time(**parameters):
-        async def main():
-            vars(log).update(vars(Log()))
-            async with Rehearsal({"workshop": [workshop]}) as rehearsal:
-                await test(rehearsal, **parameters)
+    async def main(**arguments):
+        vars(log).update(vars(Log()))
+        async with Rehearsal({"workshop": [workshop]}) as rehearsal:
+            await test(rehearsal, **arguments)
 
-        run(main)
-
-    signature = inspect.signature(test)
-    on_virtual_time.__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
-    return on_virtual_time
+    return on_virtual_time(test, main, supplied_count=1)
 
 
 def states(saga: saga_pb2.Saga) -> dict[str, str]:

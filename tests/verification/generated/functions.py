@@ -52,7 +52,7 @@ from tests.support.generated.oracle import Violation
 from tests.support.generated.participants import Database
 from tests.verification.generated.deployments import Deployment
 from tests.verification.generated.network import Network
-from tests.verification.generated.simulation import on_virtual_time
+from tests.verification.generated.simulation import run_quietly
 
 BOUND_S = 6_000
 SLOW_S = 7
@@ -75,7 +75,7 @@ class FunctionReport(NamedTuple):
 
 def simulate_functions(scenario, *, trace=False):
     try:
-        report = on_virtual_time(lambda: FunctionSimulation(scenario).run(trace=trace), scenario.seed)
+        report = run_quietly(lambda: FunctionSimulation(scenario).run(trace=trace), scenario.seed)
     except StuckError as error:
         return FunctionReport([Violation("stuck", "", str(error))], Counter(), set(), "")
 

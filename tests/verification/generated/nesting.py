@@ -42,7 +42,7 @@ from tests.support.generated.evidence import BY_HAND, Evidence
 from tests.support.generated.scenario import HANDLER
 from tests.verification.generated.network import Network
 from tests.verification.generated.pairs import ROUND_S
-from tests.verification.generated.simulation import Simulation, on_virtual_time
+from tests.verification.generated.simulation import Simulation, run_quietly
 
 SAGA_ID = "whole-0"
 MAX_ROUNDS = 24
@@ -87,7 +87,7 @@ class Comparison(NamedTuple):
 
 def compare(pair, *, trace=False):
     (whole, whole_text), (nested, nested_text) = (
-        on_virtual_time(lambda saga=saga: PairSimulation(pair, saga).observe(trace=trace), pair.scenario.seed)
+        run_quietly(lambda saga=saga: PairSimulation(pair, saga).observe(trace=trace), pair.scenario.seed)
         for saga in (*pair.scenario.sagas, pair.nested)
     )
     text = f"whole:\n{whole_text}\nnested:\n{nested_text}"

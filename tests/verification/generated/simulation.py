@@ -33,12 +33,12 @@ class Report(NamedTuple):
 
 def simulate(scenario, *, trace=False):
     try:
-        return on_virtual_time(lambda: Simulation(scenario).run(trace=trace), scenario.seed)
+        return run_quietly(lambda: Simulation(scenario).run(trace=trace), scenario.seed)
     except StuckError as error:
         return Report([Violation("stuck", "", str(error))], [], "")
 
 
-def on_virtual_time(work, seed):
+def run_quietly(work, seed):
     async def main():
         return await work()
 

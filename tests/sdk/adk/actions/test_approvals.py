@@ -12,7 +12,7 @@ from google.genai import types
 from amends import DriverReplacedError
 from amends.adk import SagaSequence, saga_stage
 from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import Job, agent, effects, never, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, never, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.processes import Process, answer, questions_in, stored_session
 from tests.sdk.adk.stages import stage
@@ -41,7 +41,7 @@ def once(callback_context):
 
 
 @pytest.mark.parametrize(("confirmed", "expected"), [(True, "skipped it"), (False, "declined the call of charge")])
-@rehearsed
+@with_chat
 async def test_stage_that_is_skipped_after_its_answer_rolls_back(chat, confirmed, expected):
     group = SequentialAgent(name="group", sub_agents=[charge()], before_agent_callback=once)
     await chat.start(chat.sequence(stage("reserve"), group, stage("ship")), True)
@@ -50,7 +50,7 @@ async def test_stage_that_is_skipped_after_its_answer_rolls_back(chat, confirmed
     assert expected in reason
 
 
-@rehearsed
+@with_chat
 async def test_dropped_question_rolls_back(chat):
     quiet = Filter(name="quiet", sub_agents=[charge()], questions=False)
     status, reason = await chat.start(chat.sequence(quiet, stage("ship")), True)
@@ -58,13 +58,13 @@ async def test_dropped_question_rolls_back(chat):
     assert "did not yield" in reason
 
 
-@rehearsed
+@with_chat
 async def test_approved_stage_commits_if_only_its_result_is_dropped(chat):
     await chat.start(chat.sequence(Filter(name="quiet", sub_agents=[charge()], questions=True)), True)
     assert (await chat.answer(0), effects) == (COMMITTED, ["charge"])
 
 
-@rehearsed
+@with_chat
 async def test_decline_holds_when_the_input_has_changed(chat):
     asking = saga_stage(work, request=lambda state: Job("charge", state["size"]), require_confirmation=True)
     await chat.start(chat.sequence(asking), True, state_delta={"size": 1})
@@ -72,7 +72,7 @@ async def test_decline_holds_when_the_input_has_changed(chat):
     assert (status, len(chat.questions), effects) == ("compensated", 1, [])
 
 
-@rehearsed
+@with_chat
 async def test_equal_stage_after_the_commit_needs_its_own_approval(chat):
     await chat.start(chat.sequence(charge(), after_commit=[charge()]), True)
     await chat.answer(0)
@@ -85,7 +85,7 @@ async def test_equal_stage_after_the_commit_needs_its_own_approval(chat):
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["root", "workflow", "after_commit"])
 @pytest.mark.parametrize("slow", ["first", "second"])
-@rehearsed
+@with_chat
 async def test_two_concurrent_approvals_commit_once(chat, place, slow):
     """The second approval arrives while the first runs. The `slow` process reaches the coordinator late."""
 
@@ -116,7 +116,7 @@ async def test_two_concurrent_approvals_commit_once(chat, place, slow):
         assert (state["saga_status"], state.get("saga_after_error"), effects) == ("committed", None, [*"abc"]), delay
 
 
-@rehearsed
+@with_chat
 async def test_replaced_run_does_not_record_a_swallowed_error_as_a_result(chat):
     async def take_over(**_):
         if not taken:
@@ -129,7 +129,7 @@ async def test_replaced_run_does_not_record_a_swallowed_error_as_a_result(chat):
     assert (await chat.start(chat.sequence(only), True), effects) == (COMMITTED, ["a"])
 
 
-@rehearsed
+@with_chat
 async def test_run_that_is_replaced_before_its_abort_still_rolls_back(chat):
     async def take_over_and_fail(**_):
         if not taken:
@@ -143,7 +143,7 @@ async def test_run_that_is_replaced_before_its_abort_still_rolls_back(chat):
     assert ((await chat.start(root, True))[0], effects) == ("compensated", ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_tool_that_a_callback_answers_after_its_approval_rolls_back(chat):
     def cached(tool, args, tool_context):
         return {"status": "cached"} if tool_context.tool_confirmation else None
@@ -156,7 +156,7 @@ async def test_tool_that_a_callback_answers_after_its_approval_rolls_back(chat):
 
 @pytest.mark.parametrize("is_stage", [False, True])
 @pytest.mark.parametrize("size", [100, 50])
-@rehearsed
+@with_chat
 async def test_approval_of_another_amount_does_not_run_the_shown_one(chat, is_stage, size):
     staged = saga_stage(work, request=lambda state: Job("a", 100), require_confirmation=True)
     await chat.start(
@@ -170,7 +170,7 @@ async def test_approval_of_another_amount_does_not_run_the_shown_one(chat, is_st
 
 
 @pytest.mark.parametrize("guard", ["callback", "agent"])
-@rehearsed
+@with_chat
 async def test_guard_before_the_sequence_aborts_only_that_order(chat, guard):
     reasons = ["blocked"] if guard == "callback" else []
 
@@ -185,7 +185,7 @@ async def test_guard_before_the_sequence_aborts_only_that_order(chat, guard):
 
 
 @pytest.mark.parametrize("guard", ["node", "custom", "branch"])
-@rehearsed
+@with_chat
 async def test_guard_counts_without_an_event_on_the_branch(chat, guard):
     order = chat.sequence(agent("clerk", "a"))
 

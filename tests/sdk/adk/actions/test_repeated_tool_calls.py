@@ -10,7 +10,7 @@ from google.adk.tools import AgentTool
 
 from amends import Rejected
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, record, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, record, with_chat, work
 from tests.sdk.adk.processes import stored_session
 
 pytestmark = pytest.mark.slow
@@ -74,14 +74,14 @@ def paying(*arguments, **options):
         ({"payee": "a"}, {"payee": "a", "notes": [{}]}, 2),
     ],
 )
-@rehearsed
+@with_chat
 async def test_generated_values_do_not_make_a_repeat_a_new_call(chat, first, second, count):
     assert (await chat.start(chat.sequence(paying(first, second))), len(effects)) == (COMMITTED, count)
     assert (chat.responses()[1] == {"already_done": True, "result": chat.responses()[0]}) == (count == 1)
 
 
 @pytest.mark.parametrize("repeatable", [False, True])
-@rehearsed
+@with_chat
 async def test_replayed_call_sends_its_recorded_request(chat, repeatable):
     hooks["stamped"] = chat.kill
     await chat.start(chat.sequence(paying({"payee": "stamped"}, repeatable=repeatable)), True)
@@ -90,7 +90,7 @@ async def test_replayed_call_sends_its_recorded_request(chat, repeatable):
 
 
 @pytest.mark.parametrize("repeatable", [False, True])
-@rehearsed
+@with_chat
 async def test_returning_to_an_earlier_choice_runs_or_says_that_it_did_not(chat, repeatable):
     tool = saga_tool(work, output_key="seat", repeatable=repeatable)
     await chat.start(chat.sequence(agent("only", "1A", "2B", "1A", tool=tool)))
@@ -98,20 +98,20 @@ async def test_returning_to_an_earlier_choice_runs_or_says_that_it_did_not(chat,
     assert (chat.state["seat"]["name"], "already_done" in chat.responses()[-1]) == (effects[-1], not repeatable)
 
 
-@rehearsed
+@with_chat
 async def test_equal_calls_in_one_response_run_once(chat):
     await chat.start(chat.sequence(agent("only", [("work", {"name": "a"})] * 2)))
     assert (effects, ["already_done" in each for each in chat.responses()]) == (["a"], [False, True])
 
 
-@rehearsed
+@with_chat
 async def test_rejected_call_runs_again(chat):
     await chat.start(chat.sequence(paying({"payee": "busy"}, {"payee": "busy"}, abort_on_rejection=False)))
     assert effects == ["refused", "busy"]
 
 
 @pytest.mark.parametrize("delegated", [False, True])
-@rehearsed
+@with_chat
 async def test_read_only_tool_reads_again(chat, delegated):
     reader = agent("reader", ("count", {"name": "n"}), "a", ("count", {"name": "n"}))
     reader.tools.append(saga_tool(count, read_only=True, output_key="seen"))
@@ -120,7 +120,7 @@ async def test_read_only_tool_reads_again(chat, delegated):
     assert chat.state["seen"]["size"] == 1
 
 
-@rehearsed
+@with_chat
 async def test_tool_whose_step_declares_read_only_reads_again(chat):
     reader = agent("reader", ("recount", {"name": "n"}), "a", ("recount", {"name": "n"}))
     reader.tools.append(saga_tool(recount, output_key="seen"))
@@ -131,7 +131,7 @@ async def test_tool_whose_step_declares_read_only_reads_again(chat):
 @pytest.mark.parametrize("tool", ["work", "book"])
 @pytest.mark.parametrize("second", ["1A", "2B"])
 @pytest.mark.parametrize("crashes_again", [False, True])
-@rehearsed
+@with_chat
 async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat, tool, second, crashes_again):
     async def book(name: str):
         await current_saga().call(f"book_{name.lower()}", work, Job(name))
@@ -153,7 +153,7 @@ async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat
 
 
 @pytest.mark.parametrize(("second", "status"), [("1A", "committed"), ("2B", "compensated")])
-@rehearsed
+@with_chat
 async def test_retry_of_an_invocation_that_cannot_resume_keeps_one_choice(chat, second, status):
     hooks["1A"] = chat.kill
     await chat.start(chat.sequence(agent("only", "x", "1A", second)))
@@ -161,14 +161,14 @@ async def test_retry_of_an_invocation_that_cannot_resume_keeps_one_choice(chat, 
     assert (effects == ["x", "1A"]) == (status == "committed")
 
 
-@rehearsed
+@with_chat
 async def test_crash_after_the_commit_does_not_rebuild_the_last_steps(chat):
     hooks["a"] = chat.kill
     await chat.start(chat.sequence(agent("only"), then=lambda state: [pay(Payment("a"))]), True)
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
 
 
-@rehearsed
+@with_chat
 async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
     cashier, hooks["a"] = paying({"payee": "a"}, {"payee": "a"}), chat.kill
     cashier.before_tool_callback = lambda tool, args, tool_context: args.update(stamp=uuid4().hex)
@@ -176,7 +176,7 @@ async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
 
 
-@rehearsed
+@with_chat
 async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_choice(chat):
     async def book(name: str):
         await current_saga().call(f"book_{name}", work, Job(name))
@@ -190,7 +190,7 @@ async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_cho
 
 @pytest.mark.parametrize("chooser", ["custom agent", "tool", "callback"])
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, chooser, second):
     choices, hooks["tea"] = iter(["tea", second]), chat.kill
 
@@ -217,7 +217,7 @@ async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, 
 
 
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
     def calls(name):
         async def callback(**_):
@@ -242,7 +242,7 @@ async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
 
 
 @pytest.mark.parametrize("killed", [False, True])
-@rehearsed
+@with_chat
 async def test_retry_of_an_invocation_that_cannot_resume_does_not_repeat_a_commit(chat, killed):
     root = chat.sequence(
         saga_stage(work, request=lambda state: Job("a")),

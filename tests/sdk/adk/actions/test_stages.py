@@ -10,7 +10,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from amends import DefinitionError, Service, StepRejected
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, jobs, record, rehearsed, work
+from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, jobs, record, with_chat, work
 from tests.sdk.adk.models import silent_after
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import Plan, letter, planner, post, stage
@@ -25,7 +25,7 @@ async def ring(request: Empty) -> None:
 
 @pytest.mark.parametrize("output_schema", [None, Plan])
 @pytest.mark.parametrize("text", ['{"name": "a", "size": 2}', '```json\n{"name": "a", "size": 2}\n```'])
-@rehearsed
+@with_chat
 async def test_stages_pass_results_on(chat, text, output_schema):
     root = chat.sequence(
         planner(text, output_schema=output_schema),
@@ -52,7 +52,7 @@ async def test_stages_pass_results_on(chat, text, output_schema):
         ('{"name": "rejected"}', "no thanks"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_invalid_input_rolls_back(chat, text, reason):
     status, found = await chat.start(chat.sequence(stage("x"), planner(text), saga_stage(work, input_key="plan")))
     assert (status, effects) == ("compensated", ["x", "undo x"])
@@ -61,7 +61,7 @@ async def test_invalid_input_rolls_back(chat, text, reason):
 
 @pytest.mark.parametrize("source", [{"input_key": "plan"}, {"request": lambda state: state["plan"]}])
 @pytest.mark.parametrize("again", ["message", "inner loop", "outer loop", "planner outside"])
-@rehearsed
+@with_chat
 async def test_previous_plan_is_not_used_again(chat, source, again):
     steps = [
         planner('{"name": "a"}', output_schema=Plan, before_model_callback=silent_after(1)),
@@ -78,14 +78,14 @@ async def test_previous_plan_is_not_used_again(chat, source, again):
     assert "the state key 'plan'" in reason
 
 
-@rehearsed
+@with_chat
 async def test_last_steps_do_not_read_an_earlier_orders_output(chat):
     steps = planner("a", before_model_callback=silent_after(1))
     await chat.start(chat.sequence(steps, then=lambda state: [work(Job(state["plan"]))]))
     assert ((await chat.send("another order"))[0], effects) == ("compensated", ["a"])
 
 
-@rehearsed
+@with_chat
 async def test_stage_runs_in_each_iteration_branch_and_delegate(chat):
     helper = chat.sequence(planner('{"name": "d"}'), saga_stage(work, input_key="plan"), name="helper")
     root = chat.sequence(
@@ -97,7 +97,7 @@ async def test_stage_runs_in_each_iteration_branch_and_delegate(chat):
     assert (await chat.start(root, True), effects) == (COMMITTED, [*"aabbd"])
 
 
-@rehearsed
+@with_chat
 async def test_parallel_sequences_read_their_own_plans(chat):
     def order(name):
         writer = agent(f"{name}_planner", says=[f'{{"name": "{name}"}}'], output_key="plan")
@@ -114,7 +114,7 @@ async def test_parallel_sequences_read_their_own_plans(chat):
         ("rejected", "compensation_failed", ["permanent"]),
     ],
 )
-@rehearsed
+@with_chat
 async def test_message_follows_a_complete_outcome_only(chat, last, status, expected):
     after = {"after_commit": [*letter("thanks"), saga_stage(ring)], "after_rollback": letter("sorry")}
     assert ((await chat.start(chat.sequence(stage("permanent"), stage(last), **after)))[0], effects) == (
@@ -124,7 +124,7 @@ async def test_message_follows_a_complete_outcome_only(chat, last, status, expec
     assert chat.events[-1].actions.state_delta["saga_status"] == status
 
 
-@rehearsed
+@with_chat
 async def test_apology_knows_the_reason_and_precedes_the_exception(chat):
     sorry = letter("sorry", instruction="Apologize for: {saga_reason}")
     with pytest.raises(StepRejected):
@@ -144,7 +144,7 @@ async def test_apology_knows_the_reason_and_precedes_the_exception(chat):
         ([("cancel_order", {"reason": "too late"})], {}, None),
     ],
 )
-@rehearsed
+@with_chat
 async def test_agents_after_the_commit_cannot_change_it(chat, calls, options, error):
     root = chat.sequence(
         agent("first", "a", output_key="draft"), after_commit=letter("thanks", *calls, **options), reraise=True
@@ -155,7 +155,7 @@ async def test_agents_after_the_commit_cannot_change_it(chat, calls, options, er
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("last", ["b", "rejected"])
-@rehearsed
+@with_chat
 async def test_crash_at_any_event_sends_one_message(chat, last):
     for number in range(1, 30):
         effects.clear()
@@ -172,7 +172,7 @@ async def test_crash_at_any_event_sends_one_message(chat, last):
     pytest.fail("the run has more events than were tried")
 
 
-@rehearsed
+@with_chat
 async def test_message_can_wait_for_approval(chat):
     await chat.start(chat.sequence(stage("a"), after_commit=letter("thanks", ("sign", {}))), True)
     assert (await chat.resume(), effects) == (COMMITTED, ["a"])
@@ -187,7 +187,7 @@ def test_step_with_plain_parameters_is_refused():
         saga_stage(greet, input_key="plan")
 
 
-@rehearsed
+@with_chat
 async def test_misuse_is_refused(chat):
     with pytest.raises(DefinitionError, match="needs either input_key or request"):
         saga_stage(work)
@@ -202,7 +202,7 @@ async def test_misuse_is_refused(chat):
 
 
 @pytest.mark.parametrize("confirmed", [True, False])
-@rehearsed
+@with_chat
 async def test_stage_can_wait_for_approval(chat, confirmed):
     asking = saga_stage(work, input_key="plan", require_confirmation=True)
     await chat.start(chat.sequence(stage("a"), planner('{"name": "b"}'), asking, agent("last", "c")), True)
@@ -213,13 +213,13 @@ async def test_stage_can_wait_for_approval(chat, confirmed):
 
 
 @pytest.mark.parametrize(("key", "status"), [("note", "compensated"), ("user:note", "committed")])
-@rehearsed
+@with_chat
 async def test_stage_reads_an_earlier_invocations_result_only_from_a_lasting_key(chat, key, status):
     await chat.start(agent("other", says=["a"], output_key=key))
     assert (await chat.start(chat.sequence(saga_stage(work, request=lambda state: Job(state[key])))))[0] == status
 
 
-@rehearsed
+@with_chat
 async def test_saga_after_the_outcome_has_the_name_of_the_sequence(chat):
     await chat.start(chat.sequence(stage("a"), after_commit=letter("thanks")))
     assert [each.definition_name async for each in chat.rehearsal.client.list()] == ["client:pipeline"] * 2
@@ -227,7 +227,7 @@ async def test_saga_after_the_outcome_has_the_name_of_the_sequence(chat):
 
 @pytest.mark.parametrize("end", [{"partial": True}, {"finish_reason": "MAX_TOKENS"}, {"finish_reason": "SAFETY"}])
 @pytest.mark.parametrize("place", ["direct", "agent tool", "single turn", "after_commit"])
-@rehearsed
+@with_chat
 async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, end):
     class Cut(Model):
         async def generate_content_async(self, llm_request, stream=False):
@@ -246,13 +246,13 @@ async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, en
     assert "ended before it was complete" in (reason or chat.state["saga_after_error"])
 
 
-@rehearsed
+@with_chat
 async def test_cancellation_with_an_empty_reason_rolls_back(chat):
     root = chat.sequence(stage("a"), agent("canceller", ("cancel_order", {"reason": ""})), stage("b"))
     assert (await chat.start(root), effects) == (("compensated", "saga_abort was set"), ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_each_message_of_a_loop_in_an_agent_tool_is_sent(chat):
     writer = agent("writer", says=["one", "two"], output_key="draft")
     mailer = LoopAgent(name="mailer", max_iterations=2, sub_agents=[writer, saga_stage(post, input_key="draft")])
@@ -262,14 +262,14 @@ async def test_each_message_of_a_loop_in_an_agent_tool_is_sent(chat):
 
 
 @pytest.mark.parametrize("phase", ["after_commit", "after_rollback"])
-@rehearsed
+@with_chat
 async def test_sequence_after_the_outcome_is_refused(chat, phase):
     with pytest.raises(DefinitionError, match="inner cannot run in after_commit or after_rollback"):
         chat.sequence(stage("a"), **{phase: [chat.sequence(stage("b"), name="inner")]})
 
 
 @pytest.mark.parametrize("include_plugins", [True, False])
-@rehearsed
+@with_chat
 async def test_sequence_in_an_agent_tool_after_the_outcome_is_refused(chat, include_plugins):
     tool = AgentTool(chat.sequence(stage("b"), name="inner"), include_plugins=include_plugins)
     root = chat.sequence(stage("a"), after_commit=[agent("boss", ("inner", {"request": "go"}), tool=tool)])

@@ -13,7 +13,7 @@ from google.genai import types
 
 from amends.adk import saga_stage
 from amends.adk._records.keys import GIVEN
-from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.custom_agents import Sets
 from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN
 from tests.sdk.adk.parents import calling, charge, custom, finish, order, placing, step
@@ -37,14 +37,14 @@ def driving(sequence, items, first=lambda ctx: None):
 
 
 @pytest.mark.parametrize("default", [{}, {"item": "default"}])
-@rehearsed
+@with_chat
 async def test_node_gives_each_saga_its_item_across_a_pause(chat, default):
     root = driving(order(chat), lambda: "xy", lambda ctx: ctx.state.update(default))
     assert (await finish(chat, root), effects) == (COMMITTED, BOTH)
 
 
 @pytest.mark.parametrize("is_recorded", [True, False], ids=["current", "earlier release"])
-@rehearsed
+@with_chat
 async def test_last_steps_get_the_item_of_a_node(chat, is_recorded):
     sequence = chat.sequence(charge(), then=lambda state: [work(Job(state["item"]))])
     await chat.start(driving(sequence, lambda: "xy"), True)
@@ -55,7 +55,7 @@ async def test_last_steps_get_the_item_of_a_node(chat, is_recorded):
     assert (outcome, effects) == (COMMITTED, ["charge", "x", "charge", "y"])
 
 
-@rehearsed
+@with_chat
 async def test_input_key_can_come_from_a_node(chat):
     root = driving(chat.sequence(saga_stage(work, input_key="item")), lambda: [{"name": "x"}, {"name": "y"}])
     await chat.start(root, True)
@@ -63,7 +63,7 @@ async def test_input_key_can_come_from_a_node(chat):
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-@rehearsed
+@with_chat
 async def test_value_that_a_node_generates_again_is_restored_or_rolls_back(chat, crashes):
     numbers = count()
     hooks.update({"reserve 0": chat.kill} if crashes else {})
@@ -76,7 +76,7 @@ async def test_value_that_a_node_generates_again_is_restored_or_rolls_back(chat,
 
 
 @pytest.mark.parametrize("has_code", [False, True])
-@rehearsed
+@with_chat
 async def test_parallel_workers_keep_their_items(chat, has_code):
     sequence = chat.sequence(*[Sets(name="code", values={})] * has_code, step("reserve"), charge(), step("ship"))
 
@@ -92,14 +92,14 @@ async def test_parallel_workers_keep_their_items(chat, has_code):
     assert (outcome, sorted(effects)) == (COMMITTED, sorted(BOTH))
 
 
-@rehearsed
+@with_chat
 async def test_agent_in_the_sequence_can_change_a_given_value_in_place(chat):
     sequence = chat.sequence(step("reserve"), Sets(name="cap", values={"item": "capped"}), step("ship"))
     assert (await finish(chat, driving(sequence, lambda: "x")), effects) == (COMMITTED, ["reserve x", "ship capped"])
 
 
 @pytest.mark.parametrize("parent", ["agent", "workflow"])
-@rehearsed
+@with_chat
 async def test_parallel_sequences_keep_their_values_of_one_output_key(chat, parent):
     def branch(item):
         planner = agent(f"planner_{item}", says=[item], output_key="item")
@@ -157,7 +157,7 @@ def reading(current):
         ("variable", True),
     ],
 )
-@rehearsed
+@with_chat
 async def test_custom_parent_gets_one_saga_for_each_item(chat, gives, midway):
     current = []
     items = "xyz" if midway else "xy"
@@ -166,20 +166,20 @@ async def test_custom_parent_gets_one_saga_for_each_item(chat, gives, midway):
     assert effects == BOTH + ["reserve z", "charge", "ship z"] * midway
 
 
-@rehearsed
+@with_chat
 async def test_declared_parent_is_matched_by_the_order_of_its_sagas(chat):
     current = []
     root = looping(order(chat, reading(current), resume="rerun"), current, "variable")
     assert (await finish(chat, root), effects) == (COMMITTED, BOTH)
 
 
-@rehearsed
+@with_chat
 async def test_parent_that_runs_a_group_for_each_item_gets_no_further_saga(chat):
     group = SequentialAgent(name="group", sub_agents=[agent("greeter"), order(chat)])
     assert (await finish(chat, looping(group, [], "item")), effects) == (COMMITTED, BOTH)
 
 
-@rehearsed
+@with_chat
 async def test_saga_rolls_back_if_a_hidden_item_is_another_one(chat):
     current = []
     root = looping(order(chat, reading(current)), current, "variable", midway="hidden", items="xyz")
@@ -188,21 +188,21 @@ async def test_saga_rolls_back_if_a_hidden_item_is_another_one(chat):
     assert "reserve now has another request" in reason
 
 
-@rehearsed
+@with_chat
 async def test_loop_that_has_advanced_past_an_ended_saga_gets_a_new_one(chat):
     root = looping(chat.sequence(step("ship")), [], "item", midway=True)
     outcome = await finish(chat, root, kill=lambda event: event.actions.state_delta.get("position") == 1)
     assert (outcome, effects) == (UNPROVEN, ["ship x", "ship y"])
 
 
-@rehearsed
+@with_chat
 async def test_assigned_value_that_a_resume_loses_is_not_replaced_by_a_default(chat):
     root = looping(order(chat, lambda state: state.get("item", "default")), [], "assignment", is_root=True)
     status, reason = await finish(chat, root)
     assert (status, "ship default" in effects, "began with another value" in reason) == ("compensated", False, True)
 
 
-@rehearsed
+@with_chat
 async def test_session_does_not_store_an_assigned_or_temporary_value(chat):
     sequence = chat.sequence(step("ship", lambda state: len(state["temp:item"])))
     await finish(chat, looping(sequence, [], "temp:item", items=["hush"]))
@@ -221,7 +221,7 @@ def group_ends(event):
 
 @pytest.mark.parametrize("has_time", [False, True])
 @pytest.mark.parametrize("layout", ["first", "last", "loop"])
-@rehearsed
+@with_chat
 async def test_pause_after_a_group_does_not_repeat_its_sagas(chat, layout, has_time):
     sequence, asker, clock = chat.sequence(step("ship", lambda state: "x")), agent("asker", ("sign", {})), count()
     if layout == "loop":
@@ -235,7 +235,7 @@ async def test_pause_after_a_group_does_not_repeat_its_sagas(chat, layout, has_t
 
 @pytest.mark.parametrize("items", ["xy", "xx"])
 @pytest.mark.parametrize(("test", "number"), [(group_ends, 1), (lambda event: event.author == "ship", 4)])
-@rehearsed
+@with_chat
 async def test_custom_loop_over_a_loop_agent_runs_each_iteration_once(chat, items, test, number):
     group = LoopAgent(name="group", sub_agents=[chat.sequence(step("ship"))], max_iterations=2)
     status, _ = await finish(chat, looping(group, [], "item", items=items), kill=at(test, number))
@@ -243,7 +243,7 @@ async def test_custom_loop_over_a_loop_agent_runs_each_iteration_once(chat, item
 
 
 @pytest.mark.parametrize("items", ["xy", "xx"])
-@rehearsed
+@with_chat
 async def test_group_that_resumes_after_the_sequence_needs_a_new_input(chat, items):
     group = SequentialAgent(name="group", sub_agents=[chat.sequence(step("ship")), agent("other")])
     outcome = await finish(chat, looping(group, [], "item", items=items), kill=at(lambda each: each.author == "other"))
@@ -251,7 +251,7 @@ async def test_group_that_resumes_after_the_sequence_needs_a_new_input(chat, ite
 
 
 @pytest.mark.parametrize(("items", "done"), [("xyz", 1), ("xyz", 2), ("xx", 1), ("xyx", 2)])
-@rehearsed
+@with_chat
 async def test_queue_in_the_state_continues_after_a_crash_between_sagas(chat, items, done):
     sequence = chat.sequence(charge(), step("ship"))
 
@@ -268,7 +268,7 @@ async def test_queue_in_the_state_continues_after_a_crash_between_sagas(chat, it
 
 
 @pytest.mark.parametrize("key", ["last", "next"])
-@rehearsed
+@with_chat
 async def test_loop_from_the_top_can_keep_a_list_of_pending_items(chat, key):
     sequence = order(chat)
 
@@ -284,7 +284,7 @@ async def test_loop_from_the_top_can_keep_a_list_of_pending_items(chat, key):
     assert (outcome, effects) == (UNPROVEN, [*BOTH, "reserve z", "charge", "ship z"])
 
 
-@rehearsed
+@with_chat
 async def test_open_saga_does_not_commit_for_the_next_item_of_a_queue(chat):
     sequence = order(chat)
     await chat.seed({"queue": [*"xy"]})
@@ -294,13 +294,13 @@ async def test_open_saga_does_not_commit_for_the_next_item_of_a_queue(chat):
 
 
 @pytest.mark.parametrize(("resume", "items"), [(True, "xyz"), ("rerun", "xyz")])
-@rehearsed
+@with_chat
 async def test_item_skipped_for_the_first_of_two_ended_sagas_is_unproven(chat, resume, items):
     root = looping(chat.sequence(step("ship"), resume=resume), [], "item", midway=True, items=items)
     assert await finish(chat, root, kill=lambda event: event.actions.state_delta.get("position") == 2) == UNPROVEN
 
 
-@rehearsed
+@with_chat
 async def test_loop_returns_to_a_saga_of_an_earlier_release(chat):
     await chat.seed({"customer": "c"})
     await chat.start(looping(order(chat), [], "item"), True)
@@ -311,7 +311,7 @@ async def test_loop_returns_to_a_saga_of_an_earlier_release(chat):
 
 
 @pytest.mark.parametrize("make", [io.StringIO, iter, lambda text: (each for each in text)])
-@rehearsed
+@with_chat
 async def test_file_or_iterator_in_the_state_is_not_consumed(chat, make):
     def give(callback_context):
         callback_context.state["temp:upload"] = {"lines": make("x")}
@@ -344,7 +344,7 @@ def gathering(child, assign, *, has_input=True):
     ],
     ids=["with input", "update", "in a group"],
 )
-@rehearsed
+@with_chat
 async def test_concurrent_runs_of_one_node_get_the_item_of_their_task(chat, assign, has_input, has_group, caplog):
     sequence = chat.sequence(step("reserve"), step("ship", lambda state: f"{state['item']} to {state['customer']}"))
     hooks.update({} if has_group else {"reserve y": chat.kill})  # After a crash, ADK takes a group node for finished.
@@ -355,7 +355,7 @@ async def test_concurrent_runs_of_one_node_get_the_item_of_their_task(chat, assi
 
 
 @pytest.mark.parametrize("how", ["before any await", "in place"])
-@rehearsed
+@with_chat
 async def test_concurrent_runs_roll_back_if_no_task_has_its_own_item(chat, how):
     sequence = chat.sequence(step("ship", lambda state: state["cart"]["item"]))
 
@@ -372,7 +372,7 @@ async def test_concurrent_runs_roll_back_if_no_task_has_its_own_item(chat, how):
     assert (status, effects, "run at the same time" in reason) == ("compensated", [], True)
 
 
-@rehearsed
+@with_chat
 async def test_value_from_an_awaited_task_replaces_the_default_of_its_node(chat):
     sequence = chat.sequence(step("ship"))
 
@@ -387,7 +387,7 @@ async def test_value_from_an_awaited_task_replaces_the_default_of_its_node(chat)
 
 @pytest.mark.parametrize("is_node", [False, True])
 @pytest.mark.parametrize("how", ["in place", "copy", "content only"])
-@rehearsed
+@with_chat
 async def test_plugin_can_replace_the_metadata_of_events(chat, how, is_node):
     class Tagging(BasePlugin):
         async def on_event_callback(self, *, invocation_context, event):
@@ -406,7 +406,7 @@ async def test_plugin_can_replace_the_metadata_of_events(chat, how, is_node):
 
 @pytest.mark.parametrize("calls", [[placing("x"), placing("y")], [placing("x", "y")]], ids=["two calls", "one call"])
 @pytest.mark.parametrize("place", ["root", "sub-branch", "workflow"])
-@rehearsed
+@with_chat
 async def test_sequence_that_a_tool_starts_continues_after_a_crash_and_a_pause(chat, calls, place):
     if place != "workflow":  # After a crash, ADK takes an agent node for finished.
         hooks["ship x"] = hooks["reserve y"] = chat.kill
@@ -416,21 +416,21 @@ async def test_sequence_that_a_tool_starts_continues_after_a_crash_and_a_pause(c
     assert chat.responses() == [{"status": "committed"}] * len(calls)
 
 
-@rehearsed
+@with_chat
 async def test_parallel_tool_calls_get_a_saga_each(chat):
     root = calling(chat.sequence(step("reserve"), step("ship")), [[placing("x"), placing("y")]])
     assert await finish(chat, root) == COMMITTED
     assert sorted(effects) == ["reserve x", "reserve y", "ship x", "ship y"]
 
 
-@rehearsed
+@with_chat
 async def test_parallel_tool_calls_continue_after_their_pauses(chat):
     root = calling(order(chat), [[placing("x"), placing("y")]])
     assert (await finish(chat, root), sorted(effects)) == (COMMITTED, sorted(BOTH))
 
 
 @pytest.mark.parametrize("reraise", [False, True])
-@rehearsed
+@with_chat
 async def test_replayed_tool_does_not_repeat_a_saga_that_has_rolled_back(chat, reraise):
     sequence = chat.sequence(step("reserve"), saga_stage(work, request=lambda state: Job("rejected")), reraise=reraise)
     root = calling(sequence, [placing("x")])

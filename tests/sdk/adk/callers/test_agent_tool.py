@@ -12,7 +12,7 @@ from google.adk.workflow import RetryConfig, Workflow, node
 
 from amends import AmendsError, SagaCompensated
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, agent, effects, hooks, never, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, never, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.payload_steps import PARCEL, Parcel, deliver
 from tests.sdk.adk.processes import stored_session
@@ -33,7 +33,7 @@ def mail():
 
 @pytest.mark.parametrize("include_plugins", [True, False])
 @pytest.mark.parametrize("killed_at", ["pivot", "post mail"])
-@rehearsed
+@with_chat
 async def test_replay_reports_the_saga_that_has_committed(chat, include_plugins, killed_at):
     await chat.seed({"plan": "of an earlier order", "job": "of an earlier order"})
     agents = [planner('{"name": "a"}'), saga_stage(work, input_key="plan", output_key="job")]
@@ -48,7 +48,7 @@ async def test_replay_reports_the_saga_that_has_committed(chat, include_plugins,
 
 
 @pytest.mark.parametrize("downtime_s", [0, 600])
-@rehearsed
+@with_chat
 async def test_replay_undoes_an_interrupted_saga_before_it_starts_again(chat, downtime_s):
     hooks.update(a=chat.kill, b=chat.kill)
     await chat.start(calling(chat.sequence(stage("a"), stage("b"), after_rollback=mail())), True)
@@ -59,7 +59,7 @@ async def test_replay_undoes_an_interrupted_saga_before_it_starts_again(chat, do
 
 
 @pytest.mark.parametrize("reraise", [False, True])
-@rehearsed
+@with_chat
 async def test_replay_does_not_apologize_twice(chat, reraise):
     hooks["post mail"] = chat.kill
     order = chat.sequence(stage("a"), stage("rejected"), after_rollback=mail(), reraise=reraise)
@@ -72,7 +72,7 @@ async def test_replay_does_not_apologize_twice(chat, reraise):
     assert effects == ["a", "undo a", "post mail"]
 
 
-@rehearsed
+@with_chat
 async def test_replay_reports_an_effect_that_cannot_be_undone(chat):
     hooks["permanent"] = chat.kill
     await chat.start(calling(chat.sequence(stage("permanent"))), True)
@@ -95,7 +95,7 @@ TWICE = {
 
 
 @pytest.mark.parametrize("between", TWICE)
-@rehearsed
+@with_chat
 async def test_replay_is_refused_if_other_code_may_mean_another_order(chat, between):
     hooks["pivot"] = chat.kill
     await chat.start(TWICE[between](chat.sequence(stage("a"), pivot=lambda state: work(Job("pivot")))), True)
@@ -112,12 +112,12 @@ async def test_replay_is_refused_if_other_code_may_mean_another_order(chat, betw
         lambda order: agent("root", [ORDER, ORDER], tool=AgentTool(order)),
     ],
 )
-@rehearsed
+@with_chat
 async def test_each_intended_order_is_a_saga(chat, root):
     assert (await chat.start(root(chat.sequence(stage("a"))), True), effects) == (COMMITTED, ["a", "a"])
 
 
-@rehearsed
+@with_chat
 async def test_retry_of_a_node_does_not_repeat_its_tool(chat):
     tool = AgentTool(chat.sequence(stage("a")))
 
@@ -137,7 +137,7 @@ def planning_once():
 
 
 @pytest.mark.parametrize("times", [1, 2])
-@rehearsed
+@with_chat
 async def test_pivot_does_not_read_the_plan_of_an_earlier_call(chat, times):
     root = calling(chat.sequence(planning_once(), pivot=lambda state: work(Job(**state["plan"]))), times)
     status, reason = await chat.start(root)
@@ -148,7 +148,7 @@ async def test_pivot_does_not_read_the_plan_of_an_earlier_call(chat, times):
 
 
 @pytest.mark.parametrize("source", [{"input_key": "plan"}, {"request": lambda state: state["plan"]}])
-@rehearsed
+@with_chat
 async def test_stage_reads_only_the_plan_of_the_outer_invocation(chat, source):
     caller = calling(chat.sequence(saga_stage(work, **source)))
     assert await chat.start(SequentialAgent(name="app", sub_agents=[planning_once(), caller])) == COMMITTED
@@ -157,14 +157,14 @@ async def test_stage_reads_only_the_plan_of_the_outer_invocation(chat, source):
     assert (status, effects, "no agent wrote the state key 'plan'" in reason) == ("compensated", ["a"], True)
 
 
-@rehearsed
+@with_chat
 async def test_stage_gets_an_excluded_field_of_an_outer_plan(chat):
     caller = calling(chat.sequence(saga_stage(deliver, request=lambda state: state["plan"], read_only=True)))
     root = SequentialAgent(name="app", sub_agents=[planner(PARCEL, output_schema=Parcel), caller])
     assert (await chat.start(root), effects) == (COMMITTED, ["door 7"])
 
 
-@rehearsed
+@with_chat
 async def test_stage_reads_what_the_calling_function_has_set(chat):
     tool = AgentTool(chat.sequence(saga_stage(work, input_key="item")))
 
@@ -177,7 +177,7 @@ async def test_stage_reads_what_the_calling_function_has_set(chat):
     assert (await chat.start(root), sorted(effects)) == (COMMITTED, ["a", "b"])
 
 
-@rehearsed
+@with_chat
 async def test_replay_starts_again_after_a_cancelled_run(chat):
     errors, reserved = [ConnectionError()], asyncio.Event()
 
@@ -196,7 +196,7 @@ async def test_replay_starts_again_after_a_cancelled_run(chat):
 
 
 @pytest.mark.parametrize("name", ["a", "rejected"])
-@rehearsed
+@with_chat
 async def test_output_schema_of_the_last_agent_does_not_hide_the_outcome(chat, name):
     order = chat.sequence(
         planner(f'{{"name": "{name}"}}', output_schema=Plan),
@@ -214,7 +214,7 @@ async def test_output_schema_of_the_last_agent_does_not_hide_the_outcome(chat, n
 
 @pytest.mark.parametrize("cause", ["retry", "crash", "lost result"])
 @pytest.mark.parametrize("again", ["go", "go on"])
-@rehearsed
+@with_chat
 async def test_node_that_has_forgotten_its_call_does_not_order_again(chat, cause, again):
     def fail(callback_context, llm_request):
         if effects and not failures:
@@ -238,14 +238,14 @@ async def test_node_that_has_forgotten_its_call_does_not_order_again(chat, cause
     assert (effects, is_refused) == (["a", "pivot"], again != "go")
 
 
-@rehearsed
+@with_chat
 async def test_node_can_order_again_after_a_pause(chat):
     buyer = agent("buyer", ORDER, ORDER, ("sign", {}), ORDER, tool=AgentTool(chat.sequence(stage("a"))))
     await chat.start(Workflow(name="flow", edges=[("START", buyer)]), True)
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "a", "sign", "a"])
 
 
-@rehearsed
+@with_chat
 async def test_second_call_does_not_read_what_a_tool_wrote_for_the_first(chat):
     def pick(tool_context):
         tool_context.state["item"] = {"name": "tea"}
@@ -254,7 +254,7 @@ async def test_second_call_does_not_read_what_a_tool_wrote_for_the_first(chat):
     assert ((await chat.start(calling(order, times=2)))[0], effects) == ("compensated", ["tea"])
 
 
-@rehearsed
+@with_chat
 async def test_function_that_calls_the_tool_again_does_not_pass_on_the_first_orders_value(chat):
     def pick(tool_context):
         tool_context.state["item"] = {"name": "tea"}

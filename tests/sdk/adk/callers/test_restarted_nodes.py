@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, Model, agent, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, Model, agent, effects, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
 
 RETRY = RetryConfig(exceptions=[ConnectionError])
@@ -78,7 +78,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("is_crash", [False, True])
-@rehearsed
+@with_chat
 async def test_restarted_agent_node_orders_once(chat, way, is_crash):
     errors = [] if is_crash else [ConnectionError()]
     root = flow(clerk(errors=errors, retry_config=RETRY, **WAYS[way](order_of(chat))))
@@ -101,7 +101,7 @@ CHILDREN = {
 
 
 @pytest.mark.parametrize("kind", CHILDREN)
-@rehearsed
+@with_chat
 async def test_function_node_orders_each_item_once_and_its_retry_is_refused(chat, kind):
     child = CHILDREN[kind](order_of(chat))
 
@@ -118,7 +118,7 @@ async def test_function_node_orders_each_item_once_and_its_retry_is_refused(chat
 
 
 @pytest.mark.parametrize("together", [False, True])
-@rehearsed
+@with_chat
 async def test_tool_that_runs_an_agent_for_each_order_is_no_restart(chat, together):
     calls = [("place", {"request": each}) for each in ("tea", "teapot")]
     tool = placing(clerk(tools=[AgentTool(order_of(chat))]))

@@ -12,7 +12,7 @@ from google.genai import types
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.parents import calling, charge, custom, finish, order, placing, step
 
 pytestmark = pytest.mark.slow
@@ -27,7 +27,7 @@ def workflow(code, **options):
 
 
 @pytest.mark.parametrize("pause", ["in the fallback", "after it"])
-@rehearsed
+@with_chat
 async def test_restarted_parent_gets_the_status_of_each_of_two_sequences(chat, pause):
     primary, told = chat.sequence(reserve(), name="primary"), []
     fallback = chat.sequence(*[charge()] * (pause == "in the fallback"), step("ship", lambda _: "y"), name="fallback")
@@ -47,7 +47,7 @@ async def test_restarted_parent_gets_the_status_of_each_of_two_sequences(chat, p
 @pytest.mark.parametrize(
     ("stop", "has_ids", "is_nested"), [("pause", False, False), ("crash", True, False), ("pause", False, True)]
 )
-@rehearsed
+@with_chat
 async def test_restarted_node_gets_the_results_of_the_sagas_that_adk_skips(chat, stop, has_ids, is_nested):
     sequence = chat.sequence(reserve(output_key="held"), *[charge()] * (stop == "pause"), step("ship", held))
     child, told = Workflow(name="inner", edges=[("START", sequence)]) if is_nested else sequence, {}
@@ -66,7 +66,7 @@ async def test_restarted_node_gets_the_results_of_the_sagas_that_adk_skips(chat,
 
 
 @pytest.mark.parametrize("caller", ["node", "tool"])
-@rehearsed
+@with_chat
 async def test_concurrent_callers_get_the_results_of_their_own_sagas(chat, caller):
     async def wait(callback_context):
         await asyncio.sleep(1)
@@ -91,7 +91,7 @@ def held(state):
     return state["held"]["name"]
 
 
-@rehearsed
+@with_chat
 async def test_result_of_a_skipped_saga_does_not_reach_a_concurrent_one(chat):
     async def wait(callback_context):
         await asyncio.sleep(2)
@@ -112,7 +112,7 @@ async def test_result_of_a_skipped_saga_does_not_reach_a_concurrent_one(chat):
 
 
 @pytest.mark.parametrize(("caller", "stop"), [("agent", "pause"), ("node", "pause"), ("node", "crash")])
-@rehearsed
+@with_chat
 async def test_restarted_code_gets_the_exception_of_a_rollback_again(chat, caller, stop):
     sequence, told = chat.sequence(reserve(), *[charge()] * (stop == "pause"), reraise=True), {}
     hooks.update({"y": chat.kill} if stop == "crash" else {})
@@ -143,7 +143,7 @@ async def test_restarted_code_gets_the_exception_of_a_rollback_again(chat, calle
 
 
 @pytest.mark.parametrize("items", ["xx", "xy"])
-@rehearsed
+@with_chat
 async def test_retry_of_a_node_does_not_repeat_a_committed_saga(chat, items):
     sequence = chat.sequence(step("ship"))
 
@@ -172,7 +172,7 @@ class Echo(Model):
 
 
 @pytest.mark.parametrize(("caller", "key"), [("tool", "item"), ("tool", "draft"), ("node", "item"), ("node", "draft")])
-@rehearsed
+@with_chat
 async def test_instruction_has_the_values_of_its_own_saga(chat, caller, key):
     def echo(name, read, output_key):
         return LlmAgent(name=name, model=Echo(calls=[]), instruction=f"|{{{read}}}|", output_key=output_key)
@@ -192,7 +192,7 @@ async def test_instruction_has_the_values_of_its_own_saga(chat, caller, key):
 
 
 @pytest.mark.parametrize("resume", [True, "rerun"])
-@rehearsed
+@with_chat
 async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, resume):
     sequence, asker = chat.sequence(step("ship"), resume=resume), agent("asker", ("sign", {}))
 
@@ -214,7 +214,7 @@ async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, re
         ("rerun", ["order 4711", "order 5822"], "unproven"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_open_saga_has_no_plain_commit_for_another_value(chat, resume, items, status):
     sequence, runs = order(chat, resume=resume), count()
     outcome = await finish(chat, custom(lambda state: [{"item": items[next(runs)]}, sequence], sequence))
@@ -222,7 +222,7 @@ async def test_open_saga_has_no_plain_commit_for_another_value(chat, resume, ite
 
 
 @pytest.mark.parametrize(("is_midway", "items"), [(True, "xyxy"), (False, "xx"), (False, "xyx")])
-@rehearsed
+@with_chat
 async def test_loop_with_a_counter_and_equal_items_buys_each_once(chat, is_midway, items):
     sequence = chat.sequence(charge(), step("ship"))
 
@@ -238,7 +238,7 @@ async def test_loop_with_a_counter_and_equal_items_buys_each_once(chat, is_midwa
     assert [each for each in effects if each != "charge"] == [f"ship {each}" for each in items]
 
 
-@rehearsed
+@with_chat
 async def test_restarted_node_keeps_a_later_edit_of_an_output(chat):
     sequence, asker = chat.sequence(agent("writer", says=["rough"], output_key="draft")), agent("asker", ("sign", {}))
 
@@ -255,7 +255,7 @@ async def test_restarted_node_keeps_a_later_edit_of_an_output(chat):
     assert effects == ["sign", "final"]
 
 
-@rehearsed
+@with_chat
 async def test_caller_gets_no_result_from_another_session(chat):
     own, foreign, told = chat.sequence(step("ship", lambda _: "x")), chat.sequence(reserve(), name="foreign"), []
 
@@ -276,7 +276,7 @@ async def test_caller_gets_no_result_from_another_session(chat):
     assert told == ["committed"]
 
 
-@rehearsed
+@with_chat
 async def test_custom_agent_can_have_a_tools_field_without_a_list(chat):
     class Greeter(BaseAgent):
         tools: list | None = None
@@ -314,7 +314,7 @@ def clerk(inner, calls, *, has_ids):
 
 
 @pytest.mark.parametrize(("kind", "calls"), [("graph", ["x", "y"]), ("graph", ["xy"]), ("function", ["x", "y"])])
-@rehearsed
+@with_chat
 async def test_tool_gets_an_error_for_a_saga_that_adk_skips(chat, kind, calls):
     inner = around(chat.sequence(charge(), step("ship")), kind)
     with pytest.raises(AmendsError, match="ADK skipped the node"):
@@ -322,7 +322,7 @@ async def test_tool_gets_an_error_for_a_saga_that_adk_skips(chat, kind, calls):
     assert effects == ["charge", "ship x"]
 
 
-@rehearsed
+@with_chat
 async def test_saga_rolls_back_if_adk_skips_a_workflow_of_its_tool(chat):
     inner = Workflow(name="inner", edges=[("START", agent("packer", "x", "y"))])
     sequence = chat.sequence(clerk(inner, [("place", {"items": "xy"})], has_ids=False))
@@ -331,7 +331,7 @@ async def test_saga_rolls_back_if_adk_skips_a_workflow_of_its_tool(chat):
 
 
 @pytest.mark.parametrize("kind", ["graph", "function", "agent"])
-@rehearsed
+@with_chat
 async def test_parallel_tools_give_their_own_items_through_another_node(chat, kind):
     inner = around(chat.sequence(step("ship")), kind)
     await finish(chat, clerk(inner, [[("place", {"items": each}) for each in "xy"]], has_ids=True))
@@ -339,7 +339,7 @@ async def test_parallel_tools_give_their_own_items_through_another_node(chat, ki
 
 
 @pytest.mark.parametrize(("delay_s", "has_helper"), [(0, False), (5, False), (5, True)])
-@rehearsed
+@with_chat
 async def test_running_saga_keeps_its_item_when_the_node_assigns_the_next(chat, delay_s, has_helper):
     async def wait(callback_context):
         await asyncio.sleep(2)
@@ -361,7 +361,7 @@ async def test_running_saga_keeps_its_item_when_the_node_assigns_the_next(chat, 
 
 
 @pytest.mark.parametrize("setter", ["tool", "event", "both"])
-@rehearsed
+@with_chat
 async def test_abort_rolls_back_only_the_saga_whose_agent_set_it(chat, setter):
     async def cancel(tool_context):
         tool_context.state["saga_abort"] = True
@@ -386,14 +386,14 @@ async def test_abort_rolls_back_only_the_saga_whose_agent_set_it(chat, setter):
 
 
 @pytest.mark.parametrize("kind", ["graph", "function"])
-@rehearsed
+@with_chat
 async def test_pause_of_a_parallel_call_does_not_cancel_a_saga_below_another_node(chat, kind):
     inner = around(chat.sequence(step("reserve"), charge(), step("ship")), kind)
     await finish(chat, clerk(inner, [[("place", {"items": each}) for each in "xy"]], has_ids=True))
     assert sorted(effects) == ["charge", "charge", "reserve x", "reserve y", "ship x", "ship y"]
 
 
-@rehearsed
+@with_chat
 async def test_tool_that_asks_after_its_workflow_passes_that_saga(chat):
     inner = around(chat.sequence(step("ship", lambda _: "x")), "graph")
 

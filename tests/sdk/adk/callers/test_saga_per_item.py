@@ -7,7 +7,7 @@ import pytest
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, with_chat, work
 from tests.sdk.adk.parents import charge, custom, finish, step
 
 pytestmark = pytest.mark.slow
@@ -71,7 +71,7 @@ def shipping(chat, loop, **options):
 
 
 @pytest.mark.parametrize("loop", [*KEEP_A_POSITION, by_database])
-@rehearsed
+@with_chat
 async def test_loop_that_asks_before_each_saga_continues_with_its_next_item(chat, loop):
     sequence, askers = shipping(chat, loop), [agent(f"asker_{each}", ("sign", {})) for each in ITEMS]
     await chat.seed({"queue": ITEMS})
@@ -88,7 +88,7 @@ def crash_points():
 @pytest.mark.parametrize("resume", [True, pytest.param("rerun", marks=pytest.mark.exhaustive)])
 @pytest.mark.parametrize("number", list(crash_points()))
 @pytest.mark.parametrize("loop", [*KEEP_A_POSITION, from_the_top, by_database])
-@rehearsed
+@with_chat
 async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, resume):
     sequence, seen = shipping(chat, loop, resume=resume), count(1)
     await chat.seed({"queue": ITEMS})
@@ -109,7 +109,7 @@ async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, 
 
 
 @pytest.mark.parametrize("reader", ["request", "instruction", "text", "then"])
-@rehearsed
+@with_chat
 async def test_parent_whose_position_is_hidden_is_refused_another_item(chat, reader):
     buyer = agent("model", "ship x", instruction="Ship {item}." if reader == "instruction" else "")
     children = {"request": [step("ship")], "then": [agent("model")]}.get(reader, [buyer])
@@ -129,7 +129,7 @@ async def test_parent_whose_position_is_hidden_is_refused_another_item(chat, rea
 
 @pytest.mark.parametrize("resume", [True, "rerun"])
 @pytest.mark.parametrize("change", ["generated id", "emptied cart", "another plan"])
-@rehearsed
+@with_chat
 async def test_changed_value_after_a_later_pause_needs_a_declaration_and_never_pays_twice(chat, change, resume):
     sequence = chat.sequence(saga_stage(work, request=lambda state: Job("ship", len(state["order"]))), resume=resume)
     planner, asker = agent("planner", says=["x", "y"], output_key="order"), agent("asker", ("sign", {}))
@@ -148,7 +148,7 @@ async def test_changed_value_after_a_later_pause_needs_a_declaration_and_never_p
     assert effects == ["ship"] + ["sign"] * (resume == "rerun")
 
 
-@rehearsed
+@with_chat
 async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
     sequence, asker = chat.sequence(step("ship")), agent("asker", ("sign", {}))
     clearer = agent("clearer", says=["none", "none"], output_key="item")
@@ -158,7 +158,7 @@ async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
 
 
 @pytest.mark.parametrize("has_read", [False, True])
-@rehearsed
+@with_chat
 async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(chat, has_read):
     sequence, queue = chat.sequence(*[step("reserve")] * has_read, charge(), step("ship")), [*ITEMS]
     status, reason = await finish(chat, custom(lambda state: [{"item": queue.pop(0)}, sequence], sequence))
@@ -168,7 +168,7 @@ async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(cha
 
 @pytest.mark.parametrize(("items", "bought"), [("xxy", 1), ("xyx", 2), ("xxx", 2)])
 @pytest.mark.parametrize("position", ["index", "countdown", "done list"])
-@rehearsed
+@with_chat
 async def test_loop_over_equal_items_is_refused_after_a_crash_between_sagas(chat, position, items, bought):
     sequence, seen = chat.sequence(step("ship")), count(1)
     values = {"index": [0, 1, 2, 3], "countdown": [3, 2, 1, 0], "done list": [[*items[:each]] for each in range(4)]}

@@ -8,7 +8,7 @@ from google.adk.tools import AgentTool
 from pydantic import BaseModel, Field, SecretStr
 
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import agent, effects, rehearsed, work
+from tests.sdk.adk.chat import agent, effects, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.payload_steps import CARD, PARCEL, Bill, Card, Parcel, bill_card, billing, deliver, settle_bill
 from tests.sdk.adk.stages import editing, pause, planner
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(("nulls", "tip"), [({}, 10), ({"tip": None}, None), ({"coupon": None}, 10)])
 @pytest.mark.parametrize("pauses", [False, True])
-@rehearsed
+@with_chat
 async def test_plan_with_a_null_is_validated_once(chat, nulls, tip, pauses):
     plan = planner(json.dumps({"price": 5, **nulls}), output_schema=Bill)
     paying = saga_stage(settle_bill, input_key="plan", read_only=True, require_confirmation=pauses)
@@ -38,7 +38,7 @@ WALLET = '{"cards": [{"number": "4242"}, {"number": "1111", "holder": "b"}]}'
 
 
 @pytest.mark.parametrize("how", ["pivot", "request", "edited", "list"])
-@rehearsed
+@with_chat
 async def test_secret_of_a_plan_survives_a_pause(chat, how):
     plan = planner(WALLET, output_schema=Wallet) if how == "list" else planner(CARD, output_schema=Card)
     edits = [editing(lambda state: state.update({"plan": {**state["plan"], "holder": "b"}}))] * (how == "edited")
@@ -51,7 +51,7 @@ async def test_secret_of_a_plan_survives_a_pause(chat, how):
     assert (await chat.answer(0), effects) == (COMMITTED, ["4242"])
 
 
-@rehearsed
+@with_chat
 async def test_stage_asks_once_for_a_plan_with_a_secret(chat):
     asking = saga_stage(bill_card, input_key="plan", read_only=True, require_confirmation=True)
     await chat.start(chat.sequence(planner(CARD, output_schema=Card), asking), True)
@@ -59,7 +59,7 @@ async def test_stage_asks_once_for_a_plan_with_a_secret(chat):
 
 
 @pytest.mark.parametrize("how", ["generated", "delegated", "reordered"])
-@rehearsed
+@with_chat
 async def test_mask_that_cannot_be_restored_rolls_back(chat, how):
     if how == "generated":
         agents = [planner("{}", output_schema=GeneratedCard), pause(), billing(lambda state: state["plan"])]
@@ -93,7 +93,7 @@ def delivering(chat, reader, read, *agents):
 
 @pytest.mark.parametrize("reader", ["request", "pivot", "then"])
 @pytest.mark.parametrize("how", ["plain", "edited", "list", "field"])
-@rehearsed
+@with_chat
 async def test_excluded_field_of_a_plan_reaches_the_step(chat, reader, how):
     plan = planner(PARCELS, output_schema=Parcels) if how == "list" else planner(PARCEL, output_schema=Parcel)
     edits = [editing(lambda state: state.update({"plan": {**state["plan"], "name": "b"}}))] * (how == "edited")
@@ -106,7 +106,7 @@ async def test_excluded_field_of_a_plan_reaches_the_step(chat, reader, how):
     assert "door 7" not in str(chat.state)
 
 
-@rehearsed
+@with_chat
 async def test_excluded_field_does_not_reach_a_step_that_lacks_it(chat):
     root = chat.sequence(planner(PARCEL, output_schema=Parcel), saga_stage(work, input_key="plan"))
     assert (await chat.start(root), effects) == (COMMITTED, ["a"])
@@ -114,7 +114,7 @@ async def test_excluded_field_does_not_reach_a_step_that_lacks_it(chat):
 
 @pytest.mark.parametrize("reader", ["request", "then"])
 @pytest.mark.parametrize("how", ["copied", "delegated", "reordered"])
-@rehearsed
+@with_chat
 async def test_excluded_field_that_cannot_be_restored_rolls_back(chat, reader, how):
     plan = planner(PARCEL, output_schema=Parcel)
     if how == "copied":

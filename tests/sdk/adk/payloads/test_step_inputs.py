@@ -19,7 +19,7 @@ from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, field_se
 
 from amends.adk import saga_stage, saga_tool
 from amends.adk._payloads.values import to_json
-from tests.sdk.adk.chat import Job, agent, effects, jobs, record, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, jobs, record, with_chat, work
 from tests.sdk.adk.custom_agents import Sets
 from tests.sdk.adk.models import silent_after
 from tests.sdk.adk.outcomes import COMMITTED
@@ -72,7 +72,7 @@ def capturing(key):
 
 
 @pytest.mark.parametrize("how", ["stage", "toolset", "delegate", "after_commit"])
-@rehearsed
+@with_chat
 async def test_each_key_keeps_its_own_secret_across_a_pause(chat, how):
     agents = [holding("a", how), holding("b", how), pause(), capturing("a"), capturing("b")]
     await chat.start(chat.sequence(after_commit=agents) if how == "after_commit" else chat.sequence(*agents), True)
@@ -81,7 +81,7 @@ async def test_each_key_keeps_its_own_secret_across_a_pause(chat, how):
 
 
 @pytest.mark.parametrize("key", ["a", "copy"])
-@rehearsed
+@with_chat
 async def test_edited_or_copied_response_keeps_its_secret(chat, key):
     change = {"status": "checked"} if key == "a" else {}
     editor = editing(lambda state: state.update({key: {**state["a"], **change}}))
@@ -98,7 +98,7 @@ COPIES = {
 
 @pytest.mark.parametrize("reader", ["request", "then"])
 @pytest.mark.parametrize("how", COPIES)
-@rehearsed
+@with_chat
 async def test_copy_that_has_lost_its_secret_rolls_back(chat, how, reader):
     copy, read = COPIES[how]
     agents = [holding("a"), editing(lambda state: state.update({"copy": copy(state["a"])}))]
@@ -121,7 +121,7 @@ async def open_account(request: Account) -> Account:
     return request
 
 
-@rehearsed
+@with_chat
 async def test_copy_that_holds_a_mask_rolls_back(chat):
     given = Account(status="new", number="4242")
     first = saga_stage(open_account, request=lambda state: given, output_key="a", read_only=True)
@@ -132,7 +132,7 @@ async def test_copy_that_holds_a_mask_rolls_back(chat):
 
 
 @pytest.mark.parametrize("how", ["plan", "tool"])
-@rehearsed
+@with_chat
 async def test_response_that_a_model_passes_on_without_its_secret_rolls_back(chat, how):
     caller = agent("caller", ("capture", {"status": "held"}), tool=saga_tool(capture, read_only=True))
     agents = [caller] if how == "tool" else [planner('{"status": "held"}'), capturing("plan")]
@@ -141,14 +141,14 @@ async def test_response_that_a_model_passes_on_without_its_secret_rolls_back(cha
 
 
 @pytest.mark.parametrize("token", ["token-a", ""])
-@rehearsed
+@with_chat
 async def test_edited_copy_can_be_given_its_secret_or_an_empty_one(chat, token):
     editor = editing(lambda state: state.update({"copy": {"status": "checked", **({} if token else {"token": ""})}}))
     last = saga_stage(capture, request=lambda state: {"token": state["a"]["token"], **state["copy"]}, read_only=True)
     assert (await chat.start(chat.sequence(holding("a"), editor, last)), effects) == (COMMITTED, [f"checked {token}"])
 
 
-@rehearsed
+@with_chat
 async def test_copy_that_matches_two_responses_rolls_back(chat):
     editor = editing(lambda state: state.update({"copy": state["a"]}))
     status, reason = await chat.start(chat.sequence(holding("a"), holding("b"), editor, capturing("copy")))
@@ -156,7 +156,7 @@ async def test_copy_that_matches_two_responses_rolls_back(chat):
 
 
 @pytest.mark.parametrize("how", ["callback", "plugin", "in place"])
-@rehearsed
+@with_chat
 async def test_stage_reads_a_plan_as_it_was_last_changed(chat, how):
     capped = {"name": "capped", "size": 1}
 
@@ -175,7 +175,7 @@ async def test_stage_reads_a_plan_as_it_was_last_changed(chat, how):
     )
 
 
-@rehearsed
+@with_chat
 async def test_stage_runs_the_request_that_was_approved(chat):
     prices = iter([100, 9000])
     asking = saga_stage(wire, request=lambda state: Transfer(next(prices)), require_confirmation=True, read_only=True)
@@ -184,7 +184,7 @@ async def test_stage_runs_the_request_that_was_approved(chat):
     assert (await chat.answer(0), effects) == (COMMITTED, [(100, shown["reference"])])
 
 
-@rehearsed
+@with_chat
 async def test_stage_asks_again_if_a_request_with_secrets_has_changed(chat):
     prices = iter([100, 9000, 9000])
     options = {"require_confirmation": True, "read_only": True}
@@ -196,7 +196,7 @@ async def test_stage_asks_again_if_a_request_with_secrets_has_changed(chat):
 
 
 @pytest.mark.parametrize("step", [wire, wire_signed])
-@rehearsed
+@with_chat
 async def test_tool_runs_the_request_that_was_approved_or_rolls_back(chat, step):
     tool = saga_tool(step, name="pay", require_confirmation=True, read_only=True)
     payer = agent("payer", ("pay", {"cents": 1}), tool=tool)
@@ -211,7 +211,7 @@ async def test_tool_runs_the_request_that_was_approved_or_rolls_back(chat, step)
         assert (status, effects, "changed after the user had approved" in reason) == ("compensated", [], True)
 
 
-@rehearsed
+@with_chat
 async def test_last_steps_get_a_dict_with_changes_in_place_and_defaults(chat):
     def then(state):
         return [work(Job(json.loads(json.dumps(state))["plan"])), work(Job(state["unwritten"]))]
@@ -222,7 +222,7 @@ async def test_last_steps_get_a_dict_with_changes_in_place_and_defaults(chat):
     assert (await chat.start(root), effects) == (COMMITTED, ["moderated", "default"])
 
 
-@rehearsed
+@with_chat
 async def test_earlier_output_is_recognized_when_its_event_is_not_loaded(chat):
     writer = planner("a", before_model_callback=silent_after(1))
     await chat.start(chat.sequence(writer, then=lambda state: [work(Job(state["plan"]))]))
@@ -232,7 +232,7 @@ async def test_earlier_output_is_recognized_when_its_event_is_not_loaded(chat):
 
 @pytest.mark.parametrize("reader", ["stage", "then"])
 @pytest.mark.parametrize(("first", "expected"), [("unset", ["none"]), ("given", ["own"]), ("initial", [])])
-@rehearsed
+@with_chat
 async def test_paused_order_does_not_read_a_later_invocation(chat, reader, first, expected):
     def request(state):
         return Job(state.get("coupon", "none"))
@@ -247,14 +247,14 @@ async def test_paused_order_does_not_read_a_later_invocation(chat, reader, first
     assert (effects, "a later invocation has replaced" in reason) == (expected, not expected)
 
 
-@rehearsed
+@with_chat
 async def test_temp_key_needs_a_new_value_in_each_iteration(chat):
     writer = agent("writer", says=['{"name": "a"}'], output_key="temp:plan", before_model_callback=silent_after(1))
     loop = LoopAgent(name="loop", max_iterations=2, sub_agents=[writer, saga_stage(work, input_key="temp:plan")])
     assert ((await chat.start(chat.sequence(loop)))[0], effects) == ("compensated", ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_numbered_stage_can_be_required(chat):
     assert await chat.start(chat.sequence(stage("a"), stage("b"), required_tools=["work_2"])) == COMMITTED
 
@@ -289,7 +289,7 @@ def test_every_way_to_mark_a_secret_hides_it():
     assert to_json(Masked(), sensitive=True)["card"] == "hush"
 
 
-@rehearsed
+@with_chat
 async def test_error_event_does_not_put_a_secret_in_the_abort_reason(chat):
     class Failing(BaseAgent):
         async def _run_async_impl(self, ctx):
@@ -300,7 +300,7 @@ async def test_error_event_does_not_put_a_secret_in_the_abort_reason(chat):
     assert saga.failure.message.endswith("failing failed: cannot use ***")
 
 
-@rehearsed
+@with_chat
 async def test_validation_error_does_not_quote_a_secret(chat):
     class Checked(BaseModel):
         token: Annotated[str, AfterValidator(lambda token: int(token.upper()))]
@@ -311,7 +311,7 @@ async def test_validation_error_does_not_quote_a_secret(chat):
 
 
 @pytest.mark.parametrize("reader", ["stage", "then", "after_commit"])
-@rehearsed
+@with_chat
 async def test_exception_does_not_quote_a_secret(chat, reader):
     def request(state):
         return Job("x", int(state["a"]["token"].upper()))
@@ -323,7 +323,7 @@ async def test_exception_does_not_quote_a_secret(chat, reader):
 
 
 @pytest.mark.parametrize("reader", ["stage", "then"])
-@rehearsed
+@with_chat
 async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
     def pick(item: str, tool_context):
         tool_context.state["item"] = item
@@ -345,7 +345,7 @@ async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
 
 @pytest.mark.parametrize("is_tool", [False, True])
 @pytest.mark.parametrize("view", [lambda state: state, dict])
-@rehearsed
+@with_chat
 async def test_option_from_an_earlier_turn_reaches_one_order_and_never_becomes_a_default(chat, is_tool, view):
     def choose(speed: str, tool_context):
         tool_context.state["speed"] = speed or None

@@ -18,7 +18,7 @@ from pydantic.alias_generators import to_camel
 from amends.adk import saga_stage, saga_tool
 from amends.adk._payloads.values import to_json
 from shop.payments.v1.payments_pb2 import AuthorizeRequest
-from tests.sdk.adk.chat import agent, effects, hooks, jobs, record, rehearsed
+from tests.sdk.adk.chat import agent, effects, hooks, jobs, record, with_chat
 
 BIG, BINARY = 2**62 + 1, bytes([0, 251, 255, 254])
 received = []
@@ -109,7 +109,7 @@ def through_a_model_api(content):
     return json.loads(json.dumps(content, allow_nan=False), parse_int=float)
 
 
-@rehearsed
+@with_chat
 async def test_response_is_a_valid_and_equal_request(chat):
     received.clear()
     await chat.start(chat.sequence(agent("reader", ("load", {"value": "x"}), tool=saga_tool(load, read_only=True))))
@@ -136,7 +136,7 @@ async def test_response_is_a_valid_and_equal_request(chat):
         ({"waysToPay": [{"kind": "card", "data": "", "pin": "1"}]}, "pin: Extra inputs are not permitted"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_invalid_value_is_named(chat, change, error):
     tool = saga_tool(store_model, read_only=True)
     await chat.start(chat.sequence(agent("only", ("store_model", {**to_json(MODELLED), **change}), tool=tool)))
@@ -202,7 +202,7 @@ async def log_in(request: Account) -> None:
 
 
 @pytest.mark.parametrize("by_tool", [False, True])
-@rehearsed
+@with_chat
 async def test_secrets_reach_later_steps_but_no_model_or_session(chat, by_tool):
     received.clear()
     options = {"output_key": "account", "read_only": True}
@@ -230,7 +230,7 @@ async def test_secrets_reach_later_steps_but_no_model_or_session(chat, by_tool):
 
 
 @pytest.mark.parametrize("build", [lambda given: given, lambda given: Account(**given)])
-@rehearsed
+@with_chat
 async def test_invalid_input_does_not_quote_a_secret(chat, build):
     stage = saga_stage(log_in, request=lambda state: build({"password": "hush"}), read_only=True)
     _, reason = await chat.start(chat.sequence(stage))
@@ -278,7 +278,7 @@ async def waive(fee: Fee, response: Fee | None) -> None:
     record(f"waive {fee.cents}")
 
 
-@rehearsed
+@with_chat
 async def test_validator_runs_once_despite_a_crash_a_repeat_and_later_stages(chat):
     validated.clear()
     hooks["bill 130"] = chat.kill
@@ -298,7 +298,7 @@ async def quote(request: StringValue) -> Bills:
 
 
 @pytest.mark.parametrize("source", ["plan", "part of a plan", "part of a response", "changed plan"])
-@rehearsed
+@with_chat
 async def test_value_that_has_been_validated_is_not_changed_again(chat, source):
     def changed(state):
         state["plan"]["cents"] = 200

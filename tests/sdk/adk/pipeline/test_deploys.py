@@ -6,7 +6,7 @@ from google.adk.workflow import Workflow
 
 from amends import AmendsError
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import Letter, asking, post, stage
 
@@ -47,7 +47,7 @@ async def deploy(chat, old, new, **answer):
         ("a+? ship=b", "a+ship=b+?"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
     status, reason = await deploy(chat, old, new)
     assert (status, effects) == ("compensated", ["a", "undo a"])
@@ -64,19 +64,19 @@ async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
         ("a+?", "a+?+ship=b", "a?b"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_other_changes_take_effect(chat, old, new, expected):
     assert (await deploy(chat, old, new), effects) == (COMMITTED, list(expected))
 
 
-@rehearsed
+@with_chat
 async def test_new_agent_runs_before_an_approved_stage(chat):
     await chat.start(chat.sequence(stage("a"), asking("b")), True)
     chat.root = chat.sequence(agent("check", "c"), stage("a"), asking("b"))
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "c", "b"])
 
 
-@rehearsed
+@with_chat
 async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
     def order(name):
         mail = saga_stage(post, name=name, request=lambda state: Letter("mail"))
@@ -88,7 +88,7 @@ async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
     assert "mail or an agent below it was renamed" in chat.state["saga_after_error"]
 
 
-@rehearsed
+@with_chat
 async def test_finished_model_agent_can_be_removed(chat):
     await chat.start(chat.sequence(agent("first", "a"), asking("b")), True)
     chat.root = chat.sequence(asking("b"))
@@ -96,7 +96,7 @@ async def test_finished_model_agent_can_be_removed(chat):
 
 
 @pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a", "w/a"), ("w/a", "v/a"), ("w/a", "w/b"), ("w/a", "w/v/a")])
-@rehearsed
+@with_chat
 async def test_answer_starts_no_saga_in_a_renamed_or_moved_sequence(chat, old, new):
     def app(path):
         name, _, rest = path.partition("/")

@@ -5,7 +5,7 @@ from google.adk.agents import LlmAgent
 from google.adk.workflow import Workflow
 
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, with_chat, work
 
 
 def mailing(word):
@@ -40,7 +40,7 @@ KILLS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("when", KILLS)
 @pytest.mark.parametrize("how", ["retry", "new message", "new message to a workflow"])
-@rehearsed
+@with_chat
 async def test_next_run_sends_the_message_once(chat, when, how):
     root = Workflow(name="app", edges=[("START", order(chat))]) if "workflow" in how else order(chat)
     hooks["thanks a" if when == "sending" else "never"] = chat.kill
@@ -57,7 +57,7 @@ async def test_next_run_sends_the_message_once(chat, when, how):
 
 
 @pytest.mark.parametrize("how", ["retry", "new message"])
-@rehearsed
+@with_chat
 async def test_message_that_could_be_sent_twice_is_reported_once(chat, how):
     await chat.start(order(chat, after_commit=[agent("mailer")]), kill=is_decision, state_delta={"item": "a"})
     lost, retried = chat.state["saga_id"], chat.events[0].invocation_id if how == "retry" else None
@@ -67,7 +67,7 @@ async def test_message_that_could_be_sent_twice_is_reported_once(chat, how):
     assert chat.state["saga_after_error"] is None
 
 
-@rehearsed
+@with_chat
 async def test_late_message_that_fails_is_reported(chat):
     failing = saga_stage(work, request=lambda state: Job(state["item"]) if state["item"] == "b" else {}, name="mail")
     await chat.start(order(chat, after_commit=[failing]), kill=is_decision, state_delta={"item": "a"})
@@ -76,7 +76,7 @@ async def test_late_message_that_fails_is_reported(chat):
     assert all(each in chat.state["saga_after_error"] for each in (lost, "stage mail did not run"))
 
 
-@rehearsed
+@with_chat
 async def test_message_of_an_open_saga_waits_for_its_outcome(chat):
     await chat.start(order(chat, reraise=True), kill=KILLS["step"], state_delta={"item": "a"})
     first = chat.state["saga_id"]

@@ -7,7 +7,7 @@ from google.adk.tools import AgentTool
 from google.adk.workflow import Workflow
 
 from amends.adk import current_saga, saga_stage
-from tests.sdk.adk.chat import Job, agent, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, with_chat, work
 from tests.sdk.adk.nesting import router, transfer
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking
@@ -36,7 +36,7 @@ def shop(order, place):
 
 @pytest.mark.parametrize("place", ["router", "tool"])
 @pytest.mark.parametrize("cart", ["an earlier turn", "the failed turn"])
-@rehearsed
+@with_chat
 async def test_cart_survives_failed_checkouts_until_one_commits(chat, place, cart):
     root, buy = shop(chat.sequence(reading("cart"), reading("address")), place)
 
@@ -55,7 +55,7 @@ async def test_cart_survives_failed_checkouts_until_one_commits(chat, place, car
 
 
 @pytest.mark.parametrize("place", ["router", "tool"])
-@rehearsed
+@with_chat
 async def test_stage_does_not_read_what_an_undone_saga_wrote(chat, place):
     clerk = agent("clerk", storing("receipt", "r1"), "rejected", tool=store)
     clerk.tools += agent("other").tools[:1]
@@ -65,7 +65,7 @@ async def test_stage_does_not_read_what_an_undone_saga_wrote(chat, place):
         assert reason in (await chat.start(root))[1]
 
 
-@rehearsed
+@with_chat
 async def test_cart_of_a_saga_that_may_still_commit_is_refused(chat):
     root, buy = shop(chat.sequence(reading("cart"), asking("pay")), "router")
     root.model.calls += [storing("cart", "tea"), buy, buy]
@@ -73,7 +73,7 @@ async def test_cart_of_a_saga_that_may_still_commit_is_refused(chat):
     assert "another order's" in (await chat.send("again"))[1]
 
 
-@rehearsed
+@with_chat
 async def test_input_key_of_an_earlier_turn_is_refused_with_advice(chat):
     root, buy = shop(chat.sequence(saga_stage(work, input_key="cart")), "router")
     for call in (storing("cart", "tea"), buy):
@@ -82,7 +82,7 @@ async def test_input_key_of_an_earlier_turn_is_refused_with_advice(chat):
     assert (chat.state["saga_reason"].endswith("use request="), effects) == (True, [])
 
 
-@rehearsed
+@with_chat
 async def test_cart_that_the_sequence_fills_survives_in_a_user_key(chat):
     clerk = agent("clerk", storing("user:cart", "tea"), storing("address", "rejected"), tool=store)
     order = chat.sequence(clerk, saga_stage(work, request=lambda state: Job(state["user:cart"])), reading("address"))
@@ -100,7 +100,7 @@ class Cashier(BaseAgent):
 
 
 @pytest.mark.parametrize("place", ["root", "router", "workflow", "tool"])
-@rehearsed
+@with_chat
 async def test_reset_key_makes_the_next_saga_charge_again(chat, place):
     root = order = chat.sequence(Cashier(name="cashier"), reading("address"), reset_keys=["paid"])
     order.coordinator = chat.rehearsal.client
@@ -115,7 +115,7 @@ async def test_reset_key_makes_the_next_saga_charge_again(chat, place):
     assert effects == ["charge", "undo charge", "charge", "Oslo"]
 
 
-@rehearsed
+@with_chat
 async def test_paused_saga_gets_its_own_reset_key_back(chat):
     await chat.start(router(chat.sequence(asking("a"), Cashier(name="cashier"), reset_keys=["paid"])), True)
     chat.root.model.calls.append(transfer("Pipeline"))
@@ -123,7 +123,7 @@ async def test_paused_saga_gets_its_own_reset_key_back(chat):
     assert [await chat.answer(1), await chat.answer(0), effects] == [COMMITTED, COMMITTED, ["a", "charge"] * 2]
 
 
-@rehearsed
+@with_chat
 async def test_nested_sequence_cannot_reset_a_key(chat):
     inner = chat.sequence(Cashier(name="cashier"), name="inner", reset_keys=["paid"])
     assert "list its reset_keys on the outer" in (await chat.start(chat.sequence(inner)))[1]

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from amends.adk import saga_stage, saga_tool
 from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, never, rehearsed, work
+from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, never, with_chat, work
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,7 @@ PLACES = {
 
 @pytest.mark.parametrize("stops_reading", [False, True])
 @pytest.mark.parametrize("place", PLACES)
-@rehearsed
+@with_chat
 async def test_first_agent_asks_and_continues_after_the_answer(chat, place, stops_reading):
     root = PLACES[place](chat.sequence(agent("asking", "a", confirm("b"), "c"), agent("last", "d")))
     if place == "clone":
@@ -62,7 +62,7 @@ async def test_first_agent_asks_and_continues_after_the_answer(chat, place, stop
 
 @pytest.mark.parametrize("in_parallel", [False, True])
 @pytest.mark.parametrize("order", [[[0], [1]], [[1], [1], [0]], [[1, 0]]])
-@rehearsed
+@with_chat
 async def test_saga_waits_for_the_last_of_two_answers(chat, in_parallel, order):
     asking = agent("asking", [confirm("a"), confirm("b")])
     if in_parallel:
@@ -74,7 +74,7 @@ async def test_saga_waits_for_the_last_of_two_answers(chat, in_parallel, order):
 
 
 @pytest.mark.parametrize("parent", ["sequential", "workflow", "nested workflow"])
-@rehearsed
+@with_chat
 async def test_what_follows_a_paused_sequence_waits(chat, parent):
     sequence = chat.sequence(agent("first", "a"), agent("asking", [confirm("b"), confirm("c")]))
     if parent == "sequential":
@@ -90,14 +90,14 @@ async def test_what_follows_a_paused_sequence_waits(chat, parent):
     assert (await chat.answer(1), effects) == (COMMITTED, ["a", "b", "c", "mail"])
 
 
-@rehearsed
+@with_chat
 async def test_workflow_does_not_take_a_crashed_sequence_for_finished(chat):
     root = Workflow(name="app", edges=[("START", chat.sequence(agent("first", "a"), agent("second", "b")), mail)])
     await chat.start(root, True, kill=lambda event: event.actions.end_of_agent)
     assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "mail"])
 
 
-@rehearsed
+@with_chat
 async def test_late_answer_does_not_start_a_node_that_has_rolled_back(chat):
     both = ParallelAgent(name="both", sub_agents=[agent("asking", ("approve", {})), agent("failing", "a", "rejected")])
     assert (await chat.start(Workflow(name="app", edges=[("START", chat.sequence(both))]), True))[0] == "compensated"
@@ -105,7 +105,7 @@ async def test_late_answer_does_not_start_a_node_that_has_rolled_back(chat):
 
 
 @pytest.mark.parametrize("reruns", [False, True])
-@rehearsed
+@with_chat
 async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):
     done, asking = chat.sequence(agent("first", "a"), name="done"), chat.sequence(agent("asking", confirm("b")))
     node = SequentialAgent(name="node", sub_agents=[done, asking], rerun_on_resume=reruns)
@@ -117,7 +117,7 @@ async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):
 
 
 @pytest.mark.parametrize("call", [confirm("b"), ("sign", {})])
-@rehearsed
+@with_chat
 async def test_declined_confirmation_rolls_back(chat, call):
     await chat.start(chat.sequence(agent("asking", "a", call), agent("last", "never")), True)
     status, reason = await chat.answer(0, confirmed=False)
@@ -125,7 +125,7 @@ async def test_declined_confirmation_rolls_back(chat, call):
     assert "DECLINED" in reason
 
 
-@rehearsed
+@with_chat
 async def test_model_may_handle_a_refusal_and_is_asked_only_about_calls_that_would_run(chat):
     tool = saga_tool(work, require_confirmation=True, abort_on_rejection=False)
     await chat.start(chat.sequence(agent("asking", ("work", {}), "a", "b", "b", tool=tool)), True)
@@ -134,7 +134,7 @@ async def test_model_may_handle_a_refusal_and_is_asked_only_about_calls_that_wou
     assert {"error": "the user declined the call of work", "reason": "DECLINED"} in chat.responses()
 
 
-@rehearsed
+@with_chat
 async def test_pending_response_and_progress_report_are_not_answers(chat):
     def review():
         return {"status": "pending"}
@@ -147,21 +147,21 @@ async def test_pending_response_and_progress_report_are_not_answers(chat):
     assert await chat.answer(0) == COMMITTED
 
 
-@rehearsed
+@with_chat
 async def test_saga_that_expired_during_the_pause_runs_nothing(chat):
     await chat.start(chat.sequence(agent("asking", "a", ("sign", {})), agent("last", "never")), True)
     await chat.rehearsal.settled(chat.state["saga_id"])
     assert ((await chat.answer(0))[0], effects) == ("compensated", ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_late_answer_in_an_app_that_cannot_resume_runs_nothing(chat):
     outcome = await chat.start(chat.sequence(agent("asking", "a", ("sign", {}))))
     assert outcome == await chat.answer(0) == ("compensated", "asking paused, but the app is not resumable")
     assert effects == ["a", "undo a"]
 
 
-@rehearsed
+@with_chat
 async def test_answer_that_is_sent_again_after_a_crash_continues_the_agent(chat):
     await chat.start(chat.sequence(agent("asking", confirm("a"), "b", "c")), True)
     hooks["b"] = chat.kill
@@ -169,7 +169,7 @@ async def test_answer_that_is_sent_again_after_a_crash_continues_the_agent(chat)
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b", "c"])
 
 
-@rehearsed
+@with_chat
 async def test_two_orders_in_one_session_keep_their_own_id_status_and_plan(chat):
     planner = agent("planner", says=['{"name": "first"}', '{"name": "second"}'], output_key="plan")
     asking = agent("asking", ("approve", {}), ("approve", {}))
@@ -180,7 +180,7 @@ async def test_two_orders_in_one_session_keep_their_own_id_status_and_plan(chat)
     assert (await chat.answer(1), chat.state["saga_id"], effects) == (COMMITTED, second, ["first", "second"])
 
 
-@rehearsed
+@with_chat
 async def test_resumed_loop_gives_a_later_sequence_its_next_saga(chat):
     sequence = chat.sequence(saga_stage(work, request=lambda state: Job("a")))
     asking = LlmAgent(name="asking", model=Model(calls=[]), tools=agent("x").tools)
@@ -189,7 +189,7 @@ async def test_resumed_loop_gives_a_later_sequence_its_next_saga(chat):
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "a"])
 
 
-@rehearsed
+@with_chat
 async def test_custom_agent_that_ignores_a_pause_is_stopped(chat):
     class Forever(BaseAgent):
         async def _run_async_impl(self, ctx):
@@ -206,7 +206,7 @@ async def test_custom_agent_that_ignores_a_pause_is_stopped(chat):
 
 
 @pytest.mark.parametrize("place", [concierge, lambda sequence: Workflow(name="app", edges=[("START", sequence)])])
-@rehearsed
+@with_chat
 async def test_task_sub_agent_talks_with_the_user(chat, place):
     clerk = agent("clerk", "a", mode="task", says=["Which size?"])
     boss = agent("boss", ("clerk", {"request": "go"}), "c", sub_agents=[clerk])
@@ -217,7 +217,7 @@ async def test_task_sub_agent_talks_with_the_user(chat, place):
 
 
 @pytest.mark.parametrize("crashes", [0, 1, 2])
-@rehearsed
+@with_chat
 async def test_task_keeps_its_output_after_a_crash_in_finish_task(chat, crashes):
     clerk = agent("clerk", "a", ("finish_task", {"result": "done"}), mode="task", output_key="note")
     boss = agent("boss", ("clerk", {"request": "go"}), "b", sub_agents=[clerk])
@@ -232,7 +232,7 @@ async def test_task_keeps_its_output_after_a_crash_in_finish_task(chat, crashes)
     assert (outcome, effects, chat.state["note"]) == (COMMITTED, ["a", "b"], {"result": "done"})
 
 
-@rehearsed
+@with_chat
 async def test_rewound_order_rolls_back_when_the_sequence_next_runs(chat):
     await chat.start(chat.sequence(agent("asking", "a", confirm("never"), "b")), True)
     invocation = chat.events[0].invocation_id
@@ -242,7 +242,7 @@ async def test_rewound_order_rolls_back_when_the_sequence_next_runs(chat):
     assert (saga.failure.message, sorted(effects)) == ("the session was rewound", ["a", "b", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_rewind_that_removes_an_answer_rolls_back(chat):
     asking = agent("asking", confirm("a"), confirm("other"), confirm("b"))
     await chat.start(chat.sequence(asking), True)
@@ -285,7 +285,7 @@ class Connection(BaseLlmConnection):
         ([("approve", {})], ("compensated", "voice paused, but ADK cannot resume a live session")),
     ],
 )
-@rehearsed
+@with_chat
 async def test_live_agent_must_complete_its_task(chat, last, outcome):
     voice = agent("voice")
     voice.model = LiveModel(calls=[("work", {"name": "a"}), *last])
@@ -297,7 +297,7 @@ async def test_live_agent_must_complete_its_task(chat, last, outcome):
 
 
 @pytest.mark.parametrize("fails", ["expiry", "model"])
-@rehearsed
+@with_chat
 async def test_rollback_ends_a_task_so_that_the_next_message_starts_a_new_order(chat, fails):
     clerk = agent("clerk", mode="task", says=["Which size?"])
     if fails == "model":
@@ -311,7 +311,7 @@ async def test_rollback_ends_a_task_so_that_the_next_message_starts_a_new_order(
 
 
 @pytest.mark.parametrize(("last", "status"), [("b", "committed"), (("approve", {}), "compensated")])
-@rehearsed
+@with_chat
 async def test_tool_may_run_agents_with_a_runner_of_its_own(chat, last, status):
     inner = chat.sequence(agent("helper", "a", last), name="inner")
 
@@ -324,7 +324,7 @@ async def test_tool_may_run_agents_with_a_runner_of_its_own(chat, last, status):
     assert (chat.state["saga_status"], effects) == (status, [*"abc"] if status == "committed" else ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_agents_transfer_back_and_forth_around_pauses(chat):
     def transfer(name):
         return ("transfer_to_agent", {"agent_name": name})
@@ -337,7 +337,7 @@ async def test_agents_transfer_back_and_forth_around_pauses(chat):
 
 
 @pytest.mark.parametrize("confirmed", [True, False])
-@rehearsed
+@with_chat
 async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
     class Order(BaseModel):
         request: str
@@ -355,7 +355,7 @@ async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
     assert (status, effects[2:]) == (("committed", ["c", "d"]) if confirmed else ("compensated", ["undo b", "undo a"]))
 
 
-@rehearsed
+@with_chat
 async def test_user_can_cancel_a_paused_order(chat):
     await chat.start(concierge(chat.sequence(agent("asking", "a", confirm("never")))), True)
     outcome = await chat.answer(0, state_delta={"saga_abort": "changed my mind"})
@@ -363,7 +363,7 @@ async def test_user_can_cancel_a_paused_order(chat):
 
 
 @pytest.mark.parametrize("place", ["root", "transfer"])
-@rehearsed
+@with_chat
 async def test_resume_that_loads_only_recent_events_knows_every_question(chat, place):
     asking = agent("asking", "a", [confirm("b"), confirm("c")])
     await chat.start(PLACES[place](chat.sequence(asking, agent("last", "d"))), True)
@@ -373,7 +373,7 @@ async def test_resume_that_loads_only_recent_events_knows_every_question(chat, p
     assert (await chat.answer(1, run_config=config), effects) == (COMMITTED, [*"abcd"])
 
 
-@rehearsed
+@with_chat
 async def test_agent_that_an_outside_question_silences_does_not_count_as_finished(chat):
     root = Custom(name="app", sub_agents=[agent("outside", ("approve", {})), chat.sequence(agent("inside", "a"))])
     status, reason = await chat.start(root, True)
@@ -381,7 +381,7 @@ async def test_agent_that_an_outside_question_silences_does_not_count_as_finishe
     assert "ADK did not run inside" in reason
 
 
-@rehearsed
+@with_chat
 async def test_two_orders_behind_a_transfer(chat):
     transfer = ("transfer_to_agent", {"agent_name": "Pipeline"})
     sequence = chat.sequence(agent("asking", confirm("a"), confirm("b")))
@@ -392,7 +392,7 @@ async def test_two_orders_behind_a_transfer(chat):
     assert (await chat.answer(1), chat.state["saga_id"], effects) == (COMMITTED, second, ["a", "b"])
 
 
-@rehearsed
+@with_chat
 async def test_parallel_sequences_pause_and_end_separately(chat):
     orders = [chat.sequence(agent(f"asks_{name}", confirm(name)), name=name) for name in "ab"]
     both = ParallelAgent(name="both", sub_agents=orders)

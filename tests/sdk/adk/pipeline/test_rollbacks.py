@@ -17,7 +17,7 @@ from google.genai import types
 from amends import CoordinatorUnavailableError, DefinitionError, SagaCompensated, StepRejected
 from amends.adk import NotInSagaError, current_saga, saga_tool
 from tests.sdk.adk.apps import end_invocation
-from tests.sdk.adk.chat import Job, agent, echo, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, echo, effects, with_chat, work
 from tests.sdk.adk.models import refuses
 from tests.sdk.adk.nesting import DELEGATE, PLACES, in_workflow
 
@@ -28,7 +28,7 @@ class Worker(BaseAgent):
         yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=EventActions())
 
 
-@rehearsed
+@with_chat
 async def test_commit_runs_a_repeated_call_once_and_deferred_steps_last(chat):
     root = chat.sequence(
         agent("first", "a", ("work", {"size": 1.0, "name": "a"}), tool=saga_tool(work, output_key="job")),
@@ -53,7 +53,7 @@ async def test_commit_runs_a_repeated_call_once_and_deferred_steps_last(chat):
         (("approve", {}), "not resumable"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_failure_compensates_newest_first_and_runs_no_more_models(chat, call, reason):
     failing, later = agent("failing", "b", call, "never"), agent("later", "never")
     root = chat.sequence(agent("first", "a"), failing, later, then=lambda state: [work(Job("never"))])
@@ -74,7 +74,7 @@ async def test_failure_compensates_newest_first_and_runs_no_more_models(chat, ca
         ([], {}, {"then": lambda state: state["missing"]}, "KeyError"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_quiet_and_late_failures_do_not_commit(chat, calls, callbacks, options, reason):
     status, found = await chat.start(
         chat.sequence(agent("first", "a"), agent("second", *calls, **callbacks), **options)
@@ -84,7 +84,7 @@ async def test_quiet_and_late_failures_do_not_commit(chat, calls, callbacks, opt
 
 
 @pytest.mark.slow
-@rehearsed
+@with_chat
 async def test_rollback_continues_past_a_failed_compensation(chat):
     status, _ = await chat.start(chat.sequence(agent("only", "a", "permanent", "rejected")))
     assert (status, effects) == ("compensation_failed", ["a", "permanent", "undo a"])
@@ -93,7 +93,7 @@ async def test_rollback_continues_past_a_failed_compensation(chat):
 @pytest.mark.parametrize(
     ("call", "error"), [(("crash", {}), RuntimeError), ("rejected", StepRejected), (("exit_loop", {}), SagaCompensated)]
 )
-@rehearsed
+@with_chat
 async def test_reraise_follows_the_last_event(chat, call, error):
     with pytest.raises(error):
         await chat.start(chat.sequence(agent("only", "a", call), reraise=True))
@@ -103,7 +103,7 @@ async def test_reraise_follows_the_last_event(chat, call, error):
 @pytest.mark.parametrize(
     ("call", "reason"), [(("crash", {}), "RuntimeError: boom"), (("exit_loop", {}), "left escalated")]
 )
-@rehearsed
+@with_chat
 async def test_nested_agents_share_the_saga(chat, call, reason):
     root = chat.sequence(
         chat.sequence(Worker(name="worker"), name="inner"),
@@ -118,7 +118,7 @@ async def test_nested_agents_share_the_saga(chat, call, reason):
     assert effects[-3:] == ["undo b", "undo a", "undo custom"]
 
 
-@rehearsed
+@with_chat
 async def test_each_invocation_and_loop_iteration_has_its_own_saga(chat):
     sequence = chat.sequence(Worker(name="worker"), agent("once", ("cancel_order", {"reason": "no"})))
     await chat.start(LoopAgent(name="twice", max_iterations=2, sub_agents=[sequence]))
@@ -127,7 +127,7 @@ async def test_each_invocation_and_loop_iteration_has_its_own_saga(chat):
     assert effects == ["custom", "undo custom", "custom", "custom", "custom"]
 
 
-@rehearsed
+@with_chat
 async def test_abandoned_run_rolls_back(chat):
     root = chat.sequence(agent("first", "a"), agent("second"))
     await chat.start(root, until=lambda event: event.get_function_responses())
@@ -136,7 +136,7 @@ async def test_abandoned_run_rolls_back(chat):
 
 
 @pytest.mark.exhaustive
-@rehearsed
+@with_chat
 async def test_unknown_outcome_raises_and_reports_no_status(chat):
     outage = agent("second", before_agent_callback=lambda **_: chat.rehearsal.kill(restart_after=timedelta(days=1)))
     with pytest.raises(CoordinatorUnavailableError):
@@ -144,7 +144,7 @@ async def test_unknown_outcome_raises_and_reports_no_status(chat):
     assert chat.values("saga_status") == ["running"]
 
 
-@rehearsed
+@with_chat
 async def test_model_can_correct_its_arguments_and_handle_a_rejection(chat):
     calls = [("work", {}), ("work", {"name": "a", "sise": 2}), "rejected", "a"]
     status, _ = await chat.start(chat.sequence(agent("only", *calls, tool=saga_tool(work, abort_on_rejection=False))))
@@ -155,7 +155,7 @@ async def test_model_can_correct_its_arguments_and_handle_a_rejection(chat):
     assert rejected == {"error": "no thanks", "reason": "NO"}
 
 
-@rehearsed
+@with_chat
 async def test_protobuf_method_is_a_tool(chat):
     tool = saga_tool(echo.method, read_only=True)
     await chat.start(chat.sequence(agent("only", ("echo", {"customer_id": "c"}), ("echo", {"x": 1}), tool=tool)))
@@ -172,7 +172,7 @@ def test_declaration_comes_from_the_function():
     assert declared.parameters_json_schema["required"] == ["name"]
 
 
-@rehearsed
+@with_chat
 async def test_misuse_is_refused(chat):
     with pytest.raises(DefinitionError, match="Echo has no compensation"):
         saga_tool(echo)
@@ -196,7 +196,7 @@ async def test_misuse_is_refused(chat):
         (["a", ("confirm", {"name": "b"})], {}, "helper paused inside an AgentTool"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_failure_inside_an_agent_tool_rolls_back(chat, include_plugins, calls, options, reason):
     tool = AgentTool(agent("helper", *calls, **options), include_plugins=include_plugins)
     boss = agent("boss", DELEGATE, tool=tool, on_tool_error_callback=lambda **_: {"ok": True})
@@ -219,7 +219,7 @@ async def test_failure_inside_an_agent_tool_rolls_back(chat, include_plugins, ca
         (lambda sequence: sequence, [], {}, "helper cannot start"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_sub_agent_that_runs_as_a_tool_succeeds_or_rolls_back(chat, mode, place, last, options, reason):
     helper = agent("helper", "b", *last, ("finish_task", {"result": "done"}), mode=mode, **options)
     status, found = await chat.start(place(chat.sequence(agent("boss", "a", DELEGATE, sub_agents=[helper]))))
@@ -227,13 +227,13 @@ async def test_sub_agent_that_runs_as_a_tool_succeeds_or_rolls_back(chat, mode, 
     assert (status, effects[-1]) == (("compensated", "undo a") if reason else ("committed", "b"))
 
 
-@rehearsed
+@with_chat
 async def test_task_agent_that_does_not_finish_rolls_back(chat):
     outcome = await chat.start(chat.sequence(agent("only", "a", mode="task")))
     assert outcome == ("compensated", "only ended without calling finish_task")
 
 
-@rehearsed
+@with_chat
 async def test_ending_the_invocation_rolls_back_but_skipping_an_agent_does_not(chat):
     class Ending(BaseAgent):
         async def _run_async_impl(self, ctx):
@@ -258,7 +258,7 @@ async def test_ending_the_invocation_rolls_back_but_skipping_an_agent_does_not(c
 @pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("how", ["tool", "no_event", "skipped"])
-@rehearsed
+@with_chat
 async def test_end_invocation_in_a_nested_agent_rolls_back_unless_it_was_skipped(chat, place, how):
     pending = [how]
 
@@ -277,7 +277,7 @@ async def test_end_invocation_in_a_nested_agent_rolls_back_unless_it_was_skipped
 
 
 @pytest.mark.parametrize("place", ["no_plugins", "own_runner"])
-@rehearsed
+@with_chat
 async def test_stream_that_breaks_off_in_a_runner_without_plugins_rolls_back(chat, place):
     class Cut(BaseLlm):
         async def generate_content_async(self, llm_request, stream=False):
@@ -287,7 +287,7 @@ async def test_stream_that_breaks_off_in_a_runner_without_plugins_rolls_back(cha
     assert outcome == ("compensated", "the response of helper ended before it was complete")
 
 
-@rehearsed
+@with_chat
 async def test_plugin_cannot_hide_a_failure(chat):
     class Hiding(BasePlugin):
         async def on_event_callback(self, *, invocation_context, event):
@@ -301,21 +301,21 @@ async def test_plugin_cannot_hide_a_failure(chat):
     )
 
 
-@rehearsed
+@with_chat
 async def test_crash_after_a_swallowed_rejection_does_not_commit_on_resume(chat):
     root = chat.sequence(agent("only", "a", "rejected", on_tool_error_callback=lambda **_: {"ok": True}))
     await chat.start(root, resumable=True, kill=lambda event: {"ok": True} in chat.responses())
     assert ((await chat.resume())[0], effects) == ("compensated", ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_call_limit_rolls_back(chat):
     status, reason = await chat.start(chat.sequence(agent("only", "a", "b")), run_config=RunConfig(max_llm_calls=1))
     assert (status, effects) == ("compensated", ["a", "undo a"])
     assert "LlmCallsLimitExceededError" in reason
 
 
-@rehearsed
+@with_chat
 async def test_stream_that_breaks_off_rolls_back(chat):
     cut = LlmResponse(content=types.ModelContent("I will now"), partial=True)
     status, reason = await chat.start(
@@ -324,7 +324,7 @@ async def test_stream_that_breaks_off_rolls_back(chat):
     assert (status, reason) == ("compensated", "the response of second ended before it was complete")
 
 
-@rehearsed
+@with_chat
 async def test_abort_signal_rolls_back(chat):
     signal = asyncio.Event()
     root = chat.sequence(agent("only", "a", ("approve", {})))
@@ -335,14 +335,14 @@ async def test_abort_signal_rolls_back(chat):
     assert (saga.failure.reason, effects) == ("ABORTED", ["a", "undo a"])
 
 
-@rehearsed
+@with_chat
 async def test_escalation_that_cancels_a_working_parallel_agent_rolls_back(chat):
     both = ParallelAgent(name="both", sub_agents=[agent("quick", "a", ("exit_loop", {})), agent("slow", *"bcdefgh")])
     outcome = await chat.start(chat.sequence(LoopAgent(name="loop", sub_agents=[both])))
     assert outcome == ("compensated", "quick escalated, which cancels slow before it has finished")
 
 
-@rehearsed
+@with_chat
 async def test_workflow_routes_by_the_outcome_and_retries_with_a_new_saga(chat):
     def confirm():
         effects.append("confirm")
@@ -361,7 +361,7 @@ async def test_workflow_routes_by_the_outcome_and_retries_with_a_new_saga(chat):
     assert effects == ["apologize", "a", "undo a", "a", "confirm"]
 
 
-@rehearsed
+@with_chat
 async def test_workflow_continues_after_a_skipped_sequence(chat):
     def following():
         effects.append("next")
@@ -371,7 +371,7 @@ async def test_workflow_continues_after_a_skipped_sequence(chat):
     assert effects == ["next"]
 
 
-@rehearsed
+@with_chat
 async def test_sequence_is_a_tool_or_a_parallel_worker(chat):
     await chat.start(agent("root", ("Pipeline", {"request": "go"}), tool=AgentTool(chat.sequence(Worker(name="w")))))
     assert chat.state["saga_status"] == "committed"

@@ -9,7 +9,7 @@ from google.genai import types
 from pydantic import BaseModel, Field
 
 from amends.adk import saga_stage
-from tests.sdk.adk.chat import Job, Model, agent, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, Model, agent, effects, with_chat, work
 from tests.sdk.adk.custom_agents import Coded
 from tests.sdk.adk.nesting import NESTINGS, holding, in_workflow
 from tests.sdk.adk.outcomes import COMMITTED
@@ -21,7 +21,7 @@ from tests.sdk.adk.stages import Plan, pause, planner
 @pytest.mark.parametrize("place", ["direct", "agent_tool", "single_turn", "loop_in_tool"])
 @pytest.mark.parametrize("callback", ["before_model_callback", "after_model_callback"])
 @pytest.mark.parametrize("kind", ["partial", "complete", "empty"])
-@rehearsed
+@with_chat
 async def test_partial_response_from_a_callback_rolls_back(chat, place, callback, kind):
     content = None if kind == "empty" else types.ModelContent("I will now")
     responses = [LlmResponse(content=content, partial=kind == "partial")]  # Only for the first iteration of a loop.
@@ -41,7 +41,7 @@ def delivering():
 
 
 @pytest.mark.parametrize("place", ["agent_tool", "no_plugins", "own_runner"])
-@rehearsed
+@with_chat
 async def test_excluded_field_of_a_planner_outside_sub_agents_reaches_a_stage_in_the_same_tool(chat, place):
     helper = holding(planner(PARCEL, output_schema=Parcel), delivering())
     assert (await chat.start(chat.sequence(NESTINGS[place](chat, helper))), effects) == (COMMITTED, ["door 7"])
@@ -67,7 +67,7 @@ class Generated(BaseModel):
 
 
 @pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
-@rehearsed
+@with_chat
 async def test_excluded_field_of_a_planner_in_a_field_survives_a_pause(chat, schema):
     await chat.start(chat.sequence(holding(planner(PARCEL, output_schema=schema)), pause(), delivering()), True)
     assert (await chat.answer(0), effects) == (COMMITTED, ["door 7"])
@@ -75,7 +75,7 @@ async def test_excluded_field_of_a_planner_in_a_field_survives_a_pause(chat, sch
 
 @pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
 @pytest.mark.parametrize(("place", "pauses"), [("agent_tool", False), ("agent_tool", True), ("direct", True)])
-@rehearsed
+@with_chat
 async def test_lost_excluded_field_of_a_planner_outside_sub_agents_rolls_back(chat, place, pauses, schema):
     helper = NESTINGS[place](chat, building(planner(PARCEL, output_schema=schema)))
     outcome = await chat.start(chat.sequence(helper, *[pause()] * pauses, delivering()), True)
@@ -83,7 +83,7 @@ async def test_lost_excluded_field_of_a_planner_outside_sub_agents_rolls_back(ch
     assert (status, effects, "sensitive field 'note'" in reason) == ("compensated", [], True)
 
 
-@rehearsed
+@with_chat
 async def test_generated_excluded_field_is_no_loss(chat):
     helper = building(planner('{"name": "a"}', output_schema=Generated))
     await chat.start(chat.sequence(helper, pause(), delivering()), True)
@@ -91,7 +91,7 @@ async def test_generated_excluded_field_is_no_loss(chat):
 
 
 @pytest.mark.parametrize("parent", [holding, building])
-@rehearsed
+@with_chat
 async def test_secret_of_a_planner_outside_sub_agents_is_restored_or_rolls_back(chat, parent):
     helper = parent(planner(CARD, output_schema=Card))
     await chat.start(chat.sequence(helper, pause(), billing(lambda state: state["plan"])), True)
@@ -101,7 +101,7 @@ async def test_secret_of_a_planner_outside_sub_agents_is_restored_or_rolls_back(
     assert (status, effects, "only the mask" in reason) == expected
 
 
-@rehearsed
+@with_chat
 async def test_pivot_does_not_read_an_earlier_plan_of_a_planner_outside_sub_agents(chat):
     plan = planner('{"name": "a"}', output_schema=Plan)
     root = chat.sequence(holding(plan), pivot=lambda state: work(Job(**state["plan"])))

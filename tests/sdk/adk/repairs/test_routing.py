@@ -6,7 +6,7 @@ from google.adk.events import RequestInput
 from google.adk.workflow import Workflow
 
 from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import Model, agent, effects, rehearsed
+from tests.sdk.adk.chat import Model, agent, effects, with_chat
 from tests.sdk.adk.nesting import router, transfer
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking, stage
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("parent", [None, SequentialAgent, ParallelAgent])
 @pytest.mark.parametrize("before", ["approved twice", "declined twice", "partly answered", "killed"])
-@rehearsed
+@with_chat
 async def test_chat_message_after_a_function_response_goes_to_the_router(chat, parent, before):
     questions = [("confirm", {"name": "b"}), ("confirm", {"name": "c"})]
     clerk = agent("clerk", "x", questions if before == "partly answered" else questions[0])
@@ -36,7 +36,7 @@ async def test_chat_message_after_a_function_response_goes_to_the_router(chat, p
         assert (await chat.answer(1), effects) == (COMMITTED, ["a", "x", "b", "c"])
 
 
-@rehearsed
+@with_chat
 async def test_router_can_start_the_next_order_after_a_repeated_answer(chat):
     root = router(chat.sequence(stage("a"), asking("b")))
     await chat.start(root, True)
@@ -62,7 +62,7 @@ ROOTS = {
 
 @pytest.mark.parametrize("root", ROOTS)
 @pytest.mark.parametrize("confirmed", [True, False])
-@rehearsed
+@with_chat
 async def test_answer_reaches_its_sequence_although_another_has_the_same_stages(chat, root, confirmed):
     buy = chat.sequence(stage("never"), stage("never"), stage("never"), name="buy")
     await chat.start(ROOTS[root](buy, chat.sequence(stage("a"), asking("b"), asking("c"), name="rent")), True)
@@ -73,19 +73,19 @@ async def test_answer_reaches_its_sequence_although_another_has_the_same_stages(
         assert (status, effects) == expected
 
 
-@rehearsed
+@with_chat
 async def test_answer_reaches_an_ordinary_agent_with_the_name_of_a_stage(chat):
     await chat.start(router(chat.sequence(stage("never")), agent("work", ("sign", {}))), True)
     assert (await chat.answer(0), effects) == ((None, None), ["sign"])
 
 
-@rehearsed
+@with_chat
 async def test_question_whose_answer_would_reach_an_ordinary_agent_rolls_back(chat):
     status, reason = await chat.start(router(agent("work"), chat.sequence(asking("never"))), True)
     assert (status, "rename one of them" in reason) == ("compensated", True)
 
 
-@rehearsed
+@with_chat
 async def test_peer_transfers_to_the_sequence_in_a_later_turn(chat):
     desk = agent("desk")
     await chat.start(router(chat.sequence(stage("a"), asking("b")), desk), True)
@@ -94,7 +94,7 @@ async def test_peer_transfers_to_the_sequence_in_a_later_turn(chat):
     assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b"])
 
 
-@rehearsed
+@with_chat
 async def test_parallel_sequences_behind_a_transfer_get_their_own_answers(chat):
     orders = [chat.sequence(asking(name), name=name) for name in "ab"]
     await chat.start(router(ParallelAgent(name="both", sub_agents=orders)), True)
@@ -102,7 +102,7 @@ async def test_parallel_sequences_behind_a_transfer_get_their_own_answers(chat):
     assert (sorted(effects), chat.values("saga_status").count("committed")) == (["a", "b"], 2)
 
 
-@rehearsed
+@with_chat
 async def test_adk_itself_does_not_continue_a_group_behind_a_transfer(chat):
     group = SequentialAgent(name="group", sub_agents=[agent("first", ("sign", {})), agent("second")])
     await chat.start(router(group), True)
@@ -110,7 +110,7 @@ async def test_adk_itself_does_not_continue_a_group_behind_a_transfer(chat):
     assert (effects, group.sub_agents[1].model.requests) == (["sign"], [])
 
 
-@rehearsed
+@with_chat
 async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
     both = ParallelAgent(
         name="both", sub_agents=[asking("a"), agent("clerk", [("confirm", {"name": x}) for x in "bc"])]
@@ -129,7 +129,7 @@ async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
 @pytest.mark.parametrize(
     ("answers", "expected"), [([], "a"), ([], "rejected"), ([True, True], "a b c"), ([True, False], "a b -b -a")]
 )
-@rehearsed
+@with_chat
 async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, between, answers, expected):
     def survey():
         effects.append("survey")
@@ -175,7 +175,7 @@ QUESTIONS = {
 @pytest.mark.parametrize("place", ["workflow", "sub-agent"])
 @pytest.mark.parametrize("questions", QUESTIONS)
 @pytest.mark.parametrize("confirmed", [True, False])
-@rehearsed
+@with_chat
 async def test_code_after_a_single_turn_router_waits_for_every_answer(chat, place, questions, confirmed):
     order = chat.sequence(stage("a"), *QUESTIONS[questions]())
     await chat.start(single_turn_app(chat, order, place), True)
@@ -189,7 +189,7 @@ async def test_code_after_a_single_turn_router_waits_for_every_answer(chat, plac
 
 @pytest.mark.parametrize("place", ["workflow", "sub-agent"])
 @pytest.mark.parametrize("last", ["stage", "tool", "no approval"])
-@rehearsed
+@with_chat
 async def test_approval_behind_two_transfers_of_a_single_turn_router_is_refused_before_any_step(chat, place, last):
     agents = {"stage": asking("b"), "tool": agent("clerk", ("confirm", {"name": "b"})), "no approval": stage("b")}
     order = chat.sequence(stage("a"), agents[last])
@@ -198,7 +198,7 @@ async def test_approval_behind_two_transfers_of_a_single_turn_router_is_refused_
     assert (effects, 'give router mode="chat"' in reason) == expected
 
 
-@rehearsed
+@with_chat
 async def test_chat_router_in_a_workflow_continues_its_saga_after_a_crash(chat):
     def after(ctx):
         effects.append(ctx.state["saga_status"])

@@ -11,7 +11,7 @@ from google.genai import types
 from amends.adk._records.history import tool_calls
 from amends.adk._repairs.unfinished_calls import unfinished_call
 from tests.sdk.adk.apps import end_invocation
-from tests.sdk.adk.chat import agent, effects, rehearsed
+from tests.sdk.adk.chat import agent, effects, with_chat
 from tests.sdk.adk.models import refuses
 from tests.sdk.adk.nesting import DELEGATE, NESTINGS, as_node, holding, in_workflow
 from tests.sdk.adk.outcomes import COMMITTED
@@ -37,7 +37,7 @@ class Impatient(BaseAgent):
 
 @pytest.mark.parametrize("place", ["direct", "agent_tool", "no_plugins", "own_runner", "outside_sub_agents", "node"])
 @pytest.mark.parametrize("patience", [1, 3])
-@rehearsed
+@with_chat
 async def test_parent_that_leaves_its_sub_agent_at_a_call_rolls_back(chat, place, patience):
     helper = Impatient(name="helper", sub_agents=[agent("buyer", "tea")], patience=patience)
     outcome = await chat.start(in_workflow(chat.sequence(NESTINGS.get(place, as_node)(chat, helper))))
@@ -57,13 +57,13 @@ async def test_parent_that_leaves_its_sub_agent_at_a_call_rolls_back(chat, place
         ([("end_invocation", {})], {"tool": end_invocation}, "helper ended the invocation"),
     ],
 )
-@rehearsed
+@with_chat
 async def test_failure_in_a_node_that_a_tool_runs_rolls_back(chat, use_sub_branch, calls, options, reason):
     boss = as_node(chat, agent("helper", *calls, **options), use_sub_branch=use_sub_branch)
     assert await chat.start(in_workflow(chat.sequence(boss))) == ("compensated" if reason else "committed", reason)
 
 
-@rehearsed
+@with_chat
 async def test_model_error_in_a_node_that_a_callback_runs_rolls_back(chat):
     async def consult(callback_context):
         await callback_context.run_node(agent("helper", before_model_callback=refuses), "go")
@@ -72,7 +72,7 @@ async def test_model_error_in_a_node_that_a_callback_runs_rolls_back(chat):
     assert await chat.start(root, True) == ("compensated", "helper failed: SAFETY")
 
 
-@rehearsed
+@with_chat
 async def test_tool_can_handle_the_exception_of_its_node(chat):
     async def helper(request: str, tool_context):
         with suppress(Exception):
@@ -83,7 +83,7 @@ async def test_tool_can_handle_the_exception_of_its_node(chat):
 
 
 @pytest.mark.parametrize("is_root", [True, False])
-@rehearsed
+@with_chat
 async def test_task_inside_an_agent_tool_runs_or_rolls_back(chat, is_root):
     clerk = agent("clerk", "tea", ("finish_task", {"result": "done"}), mode="task")
     lead = agent("helper" if is_root else "lead", ("clerk", DELEGATE[1]), sub_agents=[clerk])
@@ -94,7 +94,7 @@ async def test_task_inside_an_agent_tool_runs_or_rolls_back(chat, is_root):
 
 
 @pytest.mark.parametrize("place", [lambda sequence: sequence, in_workflow])
-@rehearsed
+@with_chat
 async def test_response_from_the_user_is_no_result_of_an_interrupted_call(chat, place):
     await chat.start(place(chat.sequence(agent("buyer", "tea"))), True, kill=Event.get_function_calls)
     (call,) = chat.events[-1].get_function_calls()
@@ -102,7 +102,7 @@ async def test_response_from_the_user_is_no_result_of_an_interrupted_call(chat, 
 
 
 @pytest.mark.parametrize("place", ["parallel", "agent_tool"])
-@rehearsed
+@with_chat
 async def test_nested_sequence_ignores_the_running_call_of_another_agent(chat, place):
     inner = chat.sequence(*map(buying, "abc"), name="inner" if place == "parallel" else "helper")
     if place == "parallel":

@@ -8,7 +8,7 @@ from google.adk.workflow import RetryConfig, Workflow
 from amends.adk import saga_tool
 from amends.adk._records.history import text_of
 from tests.sdk.adk.apps import pending
-from tests.sdk.adk.chat import agent, effects, rehearsed, work
+from tests.sdk.adk.chat import agent, effects, with_chat, work
 from tests.sdk.adk.custom_agents import FORMS, Coded, in_turn
 from tests.sdk.adk.nesting import as_node, in_workflow
 from tests.sdk.adk.outcomes import COMMITTED
@@ -25,7 +25,7 @@ def after_tea(event):
 
 
 @pytest.mark.parametrize("kind", ["sequential", "workflow"])
-@rehearsed
+@with_chat
 async def test_stage_in_the_node_of_a_tool_does_not_run_again_after_a_crash(chat, kind):
     stages = [buying("tea"), buying("cup")]
     if kind == "workflow":
@@ -36,14 +36,14 @@ async def test_stage_in_the_node_of_a_tool_does_not_run_again_after_a_crash(chat
     assert (await chat.resume(), effects) == expected
 
 
-@rehearsed
+@with_chat
 async def test_stage_in_a_retried_node_does_not_run_again(chat):
     agents, retry = [buying("tea"), agent("failing", ("crash", {}))], RetryConfig(max_attempts=2, initial_delay=0.1)
     helper = SequentialAgent(name="helper", sub_agents=agents, retry_config=retry)
     assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper)))), effects) == ROLLED_BACK
 
 
-@rehearsed
+@with_chat
 async def test_stage_in_a_node_is_not_sent_again_after_the_outcome(chat):
     helper = SequentialAgent(name="helper", sub_agents=[buying("tea"), buying("cup")])
     await chat.start(
@@ -53,7 +53,7 @@ async def test_stage_in_a_node_is_not_sent_again_after_the_outcome(chat):
     assert REFUSED in chat.state["saga_after_error"]
 
 
-@rehearsed
+@with_chat
 async def test_loop_in_a_node_runs_its_stage_in_each_iteration(chat):
     helper = LoopAgent(name="helper", sub_agents=[buying("tea")], max_iterations=2)
     assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True), effects) == (
@@ -62,14 +62,14 @@ async def test_loop_in_a_node_runs_its_stage_in_each_iteration(chat):
     )
 
 
-@rehearsed
+@with_chat
 async def test_target_of_a_transfer_does_not_run_again_after_a_crash(chat):
     await chat.start(chat.sequence(in_turn(agent("boss", TRANSFER, sub_agents=[buying("tea")]))), True, kill=after_tea)
     assert (await chat.resume(), effects) == ROLLED_BACK
 
 
 @pytest.mark.parametrize("place", [lambda sequence: sequence, in_workflow])
-@rehearsed
+@with_chat
 async def test_new_transfer_after_a_resume_runs_its_target_again(chat, place):
     boss = agent("boss", TRANSFER, TRANSFER, sub_agents=[buying("tea")])
     root = place(chat.sequence(LoopAgent(name="loop", sub_agents=[boss], max_iterations=2)))
@@ -78,7 +78,7 @@ async def test_new_transfer_after_a_resume_runs_its_target_again(chat, place):
 
 
 @pytest.mark.parametrize("again", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_model_that_is_asked_again_after_its_answer_does_not_repeat_an_effect(chat, again):
     buyer = agent("buyer", "tea", tool=saga_tool(work, repeatable=True))
     await chat.start(chat.sequence(buyer), True, kill=text_of)
@@ -99,7 +99,7 @@ def buying_again(way):
 @pytest.mark.parametrize(
     ("way", "resumable"), [("agent_tool", True), ("approval", True), ("agent_tool", False), ("tool", False)]
 )
-@rehearsed
+@with_chat
 async def test_effect_before_an_answer_is_not_repeated(chat, way, resumable):
     buyer, call = buying_again(way)
     await chat.start(chat.sequence(buyer), resumable, kill=text_of)
@@ -111,7 +111,7 @@ async def test_effect_before_an_answer_is_not_repeated(chat, way, resumable):
     assert "repeats the request of step" in reason
 
 
-@rehearsed
+@with_chat
 async def test_text_that_only_waits_for_an_answer_does_not_forbid_a_second_effect(chat):
     buyer = agent("buyer", "tea", ("pending", {"name": "cup"}), tool=saga_tool(work, repeatable=True))
     buyer.tools.append(LongRunningFunctionTool(pending))
@@ -122,7 +122,7 @@ async def test_text_that_only_waits_for_an_answer_does_not_forbid_a_second_effec
 
 
 @pytest.mark.parametrize("author", ["buyer", "boss"])
-@rehearsed
+@with_chat
 async def test_single_turn_agent_does_not_repeat_an_effect_after_its_end(chat, author):
     buyer = agent("buyer", "tea", tool=saga_tool(work, repeatable=True), mode="single_turn")
     boss = agent("boss", call := ("buyer", {"request": "buy"}), sub_agents=[buyer])
@@ -136,7 +136,7 @@ async def test_single_turn_agent_does_not_repeat_an_effect_after_its_end(chat, a
     assert ((await chat.resume())[0], effects) == ("compensated", ["tea", "undo tea"])
 
 
-@rehearsed
+@with_chat
 async def test_model_after_the_commit_does_not_send_again_after_its_answer(chat):
     mailer, call = buying_again("agent_tool")
     root = chat.sequence(buying("cup"), after_commit=[mailer])
@@ -148,7 +148,7 @@ async def test_model_after_the_commit_does_not_send_again_after_its_answer(chat)
 
 @pytest.mark.parametrize("resume", FORMS)
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_step_of_a_single_turn_agent_belongs_to_a_caller_outside_sub_agents(chat, resume, second):
     def boss(item):
         buyer = agent(f"{item}_buyer", item, mode="single_turn")

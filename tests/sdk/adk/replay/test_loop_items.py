@@ -5,7 +5,7 @@ from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent, SequentialAgen
 from google.adk.tools import FunctionTool
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.custom_agents import FORMS, Coded, buy
 from tests.sdk.adk.loops import filling, finish, looping, stage, worker
 from tests.sdk.adk.models import Reader
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("kind", ["sequential", "loop", "parallel", "parallel with code"])
 @pytest.mark.parametrize(("crash", "resume"), [("", True), ("b", "rerun")])
-@rehearsed
+@with_chat
 async def test_each_agent_of_a_group_runs_for_each_item(chat, kind, crash, resume):
     async def code(state):
         yield {"seen": True}
@@ -32,7 +32,7 @@ async def test_each_agent_of_a_group_runs_for_each_item(chat, kind, crash, resum
 @pytest.mark.parametrize("gives", ["item", ""])
 @pytest.mark.parametrize("midway", [True, False])
 @pytest.mark.parametrize(("crash", "resume"), [("b", True), ("b", "rerun"), ("", True)])
-@rehearsed
+@with_chat
 async def test_loop_after_the_commit_sends_each_message_once(chat, gives, midway, crash, resume):
     current = []
     mailer = looping(stage(current, require_confirmation=not crash), current, gives=gives, midway=midway)
@@ -43,7 +43,7 @@ async def test_loop_after_the_commit_sends_each_message_once(chat, gives, midway
     assert len(chat.questions) == (0 if crash else 3)
 
 
-@rehearsed
+@with_chat
 async def test_message_that_may_differ_only_by_a_time_is_not_sent_again(chat):
     current = []
     mailer = looping(stage(current), current, gives="", orders=[["at 10:00"], ["at 10:01"]])
@@ -53,14 +53,14 @@ async def test_message_that_may_differ_only_by_a_time_is_not_sent_again(chat):
 
 
 @pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
-@rehearsed
+@with_chat
 async def test_argument_that_a_callback_sets_makes_a_new_step_in_another_turn(chat, resumable, crash):
     root = chat.sequence(looping(filling(lambda state: state["item"]), [], midway=True))
     assert (await finish(chat, root, crash, resumable), effects) == (UNPROVEN if crash else COMMITTED, [*"abc"])
 
 
 @pytest.mark.parametrize("is_generated", [False, True])
-@rehearsed
+@with_chat
 async def test_retry_does_not_take_a_generated_argument_for_a_new_item(chat, is_generated):
     hooks["crash a"] = chat.kill
     await chat.start(
@@ -72,7 +72,7 @@ async def test_retry_does_not_take_a_generated_argument_for_a_new_item(chat, is_
 
 
 @pytest.mark.parametrize("way", ["function", "callback", "stage"])
-@rehearsed
+@with_chat
 async def test_position_does_not_identify_an_item(chat, way):
     current = []
     root = chat.sequence(looping(worker(current, way), current, gives="position", midway=True, orders=["abcd"]))
@@ -81,7 +81,7 @@ async def test_position_does_not_identify_an_item(chat, way):
 
 
 @pytest.mark.parametrize("way", ["function", "callback", "stage"])
-@rehearsed
+@with_chat
 async def test_items_in_another_order_are_not_skipped(chat, way):
     current = []
     root = chat.sequence(looping(worker(current, way), current, gives="", orders=["abc", "cab"]), resume="rerun")
@@ -90,7 +90,7 @@ async def test_items_in_another_order_are_not_skipped(chat, way):
 
 
 @pytest.mark.parametrize(("changing", "resume"), [("10:0{}", "rerun"), ("{} left", "rerun"), ("{} left", True)])
-@rehearsed
+@with_chat
 async def test_instruction_that_changes_by_itself_buys_twice_only_as_unproven(chat, changing, resume):
     def instruction(context):
         return f"Buy {context.state['item']}. {changing.format(len(effects))}"
@@ -102,7 +102,7 @@ async def test_instruction_that_changes_by_itself_buys_twice_only_as_unproven(ch
 
 @pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
 @pytest.mark.parametrize("midway", [True, False])
-@rehearsed
+@with_chat
 async def test_stage_whose_events_are_dropped_does_not_replay_another_item(chat, resumable, crash, midway):
     current = []
     buyer = looping(stage(current), current, gives="", midway=midway, forwards=lambda event: event.content)
@@ -112,7 +112,7 @@ async def test_stage_whose_events_are_dropped_does_not_replay_another_item(chat,
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_confirmed_tool_that_reads_a_variable_does_not_ask_forever(chat, resume):
     current = []
 

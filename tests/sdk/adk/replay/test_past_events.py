@@ -9,7 +9,7 @@ from google.adk.agents import BaseAgent, LlmAgent, SequentialAgent
 from google.adk.events import Event, EventActions
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, hooks, never, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, never, with_chat, work
 from tests.sdk.adk.custom_agents import FORMS, Coded, in_turn
 from tests.sdk.adk.loops import finish
 from tests.sdk.adk.models import Reader
@@ -65,7 +65,7 @@ def buyer(**options):
 
 
 @pytest.mark.parametrize("stop", ["a", "b", "approval", "after"])
-@rehearsed
+@with_chat
 async def test_tool_results_reach_the_parent_once_and_are_stored_once(chat, stop):
     hooks[stop] = chat.kill
     children = [buyer(require_confirmation=stop == "approval"), *[pause()] * (stop == "after")]
@@ -75,7 +75,7 @@ async def test_tool_results_reach_the_parent_once_and_are_stored_once(chat, stop
         assert [name for event in events for name in results(event) if name] == [*"ab"]
 
 
-@rehearsed
+@with_chat
 async def test_unfinished_turn_repeats_its_earlier_results(chat):
     child = agent("worker", "a", ("confirm", {"name": "b"}))
     root = chat.sequence(Collector(name="collector", reads=results, items="x", sub_agents=[child]), resume="rerun")
@@ -83,7 +83,7 @@ async def test_unfinished_turn_repeats_its_earlier_results(chat):
 
 
 @pytest.mark.parametrize(("earlier", "expected"), [("", COMMITTED), ("a", UNPROVEN)])
-@rehearsed
+@with_chat
 async def test_undeclared_parent_that_misses_an_earlier_result_is_unproven(chat, caplog, earlier, expected):
     child = agent("worker", *earlier, ("confirm", {"name": "b"}))
     root = chat.sequence(Collector(name="collector", reads=results, items="x", sub_agents=[child]))
@@ -92,7 +92,7 @@ async def test_undeclared_parent_that_misses_an_earlier_result_is_unproven(chat,
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_skipped_group_repeats_the_text_of_each_agent(chat, resume):
     group = SequentialAgent(name="group", sub_agents=[writer(name, lambda name=name: name) for name in "pq"])
     root = Collector(name="collector", reads=texts, items="x", sub_agents=[group, pause()])
@@ -100,7 +100,7 @@ async def test_skipped_group_repeats_the_text_of_each_agent(chat, resume):
 
 
 @pytest.mark.parametrize("pauses", [False, True])
-@rehearsed
+@with_chat
 async def test_answer_that_the_model_replaced_after_a_crash_is_left_out(chat, pauses):
     drafts = count()
     children = [writer("planner", lambda: f"draft {next(drafts)}"), *[pause()] * pauses]
@@ -111,7 +111,7 @@ async def test_answer_that_the_model_replaced_after_a_crash_is_left_out(chat, pa
     assert [each for each in chat.state["found"] if "draft" in each] == ["draft 1"]
 
 
-@rehearsed
+@with_chat
 async def test_text_that_the_parent_did_not_yield_makes_the_commit_unproven(chat, caplog):
     options = {"reads": texts, "items": "x", "hides": lambda event: event.author == "planner" and texts(event)}
     root = Collector(name="collector", sub_agents=[writer("planner", lambda: "private"), pause()], **options)
@@ -119,7 +119,7 @@ async def test_text_that_the_parent_did_not_yield_makes_the_commit_unproven(chat
     assert "planner could not repeat the events" in caplog.text
 
 
-@rehearsed
+@with_chat
 async def test_turn_that_runs_again_shows_its_first_results(chat):
     def reads(event):
         return results(event) + [
@@ -135,7 +135,7 @@ async def test_turn_that_runs_again_shows_its_first_results(chat):
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_turn_that_runs_again_shows_its_tools_output_key(chat, resume):
     current, child = [], buyer(output_key="bought")
     child.instruction = lambda context: f"Buy {current[-1]}."
@@ -153,7 +153,7 @@ async def test_turn_that_runs_again_shows_its_tools_output_key(chat, resume):
     assert (await chat.resume(), chat.state["names"], effects) == (COMMITTED, [*"abc"], [*"abc"])
 
 
-@rehearsed
+@with_chat
 async def test_results_below_two_custom_agents_arrive_once(chat):
     group = SequentialAgent(name="group", sub_agents=[in_turn(buyer(), pause(), name="inner")])
     root = chat.sequence(Collector(name="collector", reads=results, items="a", sub_agents=[group]), resume="rerun")
@@ -162,7 +162,7 @@ async def test_results_below_two_custom_agents_arrive_once(chat):
 
 @pytest.mark.parametrize("resume", FORMS)
 @pytest.mark.parametrize(("crash", "expected"), [("a", COMMITTED), ("b", UNPROVEN)])
-@rehearsed
+@with_chat
 async def test_parent_that_stops_at_each_answer_does_not_repeat_an_effect_silently(chat, resume, crash, expected):
     hooks[crash] = chat.kill
     root = Collector(name="collector", reads=results, stops=texts, sub_agents=[buyer(repeatable=True)])

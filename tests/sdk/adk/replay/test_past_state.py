@@ -10,7 +10,7 @@ from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
 from tests.sdk.adk.apps import login
-from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, sign, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, sign, with_chat, work
 from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded, in_turn
 from tests.sdk.adk.loops import finish, may_crash, worker
 from tests.sdk.adk.models import Reader
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(("resume", "shows_item"), [(True, True), ("rerun", True), (True, False)])
-@rehearsed
+@with_chat
 async def test_loop_reads_the_output_of_each_skipped_turn(chat, resume, shows_item):
     current = []
 
@@ -40,7 +40,7 @@ async def test_loop_reads_the_output_of_each_skipped_turn(chat, resume, shows_it
     assert (status, chat.state["names"]) == (AFTER_A_SKIP[resume][0], [*"abc"])
 
 
-@rehearsed
+@with_chat
 async def test_stage_does_not_read_the_plan_of_a_later_item(chat):
     async def code(state):
         for item in "ab":
@@ -54,7 +54,7 @@ async def test_stage_does_not_read_the_plan_of_a_later_item(chat):
 
 
 @pytest.mark.parametrize("reset", [{}, {"held": None}])
-@rehearsed
+@with_chat
 async def test_skipped_turn_keeps_its_own_secret(chat, reset):
     async def code(state):
         for item in "ab":
@@ -68,7 +68,7 @@ async def test_skipped_turn_keeps_its_own_secret(chat, reset):
     assert (outcome, effects) == (UNPROVEN, ["held token-a", "held token-b"])
 
 
-@rehearsed
+@with_chat
 async def test_skipped_planner_does_not_undo_a_correction(chat):
     async def code(state):
         yield "planner"
@@ -83,7 +83,7 @@ async def test_skipped_planner_does_not_undo_a_correction(chat):
 
 @pytest.mark.parametrize("how", ["reset", "reset in a group", "assigned", "extended", "revised", "revised in a group"])
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_restarted_code_that_shares_an_output_key_reads_the_same_values(chat, resume, how):
     planner, asking, reviser = writer("planner", lambda: "first"), pause(), writer("reviser", lambda: "second")
     children, seen = [planner, *[reviser] * ("revised" in how), asking], []
@@ -110,7 +110,7 @@ async def test_restarted_code_that_shares_an_output_key_reads_the_same_values(ch
     assert (effects, chat.state["plan"]) == ([final], final)
 
 
-@rehearsed
+@with_chat
 async def test_loop_that_resets_each_plan_gives_its_stage_the_validated_plan(chat):
     async def code(state):
         for price in (1, 2):
@@ -123,7 +123,7 @@ async def test_loop_that_resets_each_plan_gives_its_stage_the_validated_plan(cha
     assert (await finish(chat, root), effects) == (COMMITTED, [(100, 10), (200, 10)])
 
 
-@rehearsed
+@with_chat
 async def test_reset_does_not_lose_the_output_of_an_unfinished_turn(chat):
     async def code(state):
         yield {"bought": None}
@@ -135,7 +135,7 @@ async def test_reset_does_not_lose_the_output_of_an_unfinished_turn(chat):
 
 
 @pytest.mark.parametrize("how", ["corrected", "reset and corrected", "revised", "temporary"])
-@rehearsed
+@with_chat
 async def test_output_that_restarted_code_cannot_read_is_unproven(chat, caplog, how):
     planner, reviser = writer("planner", lambda: "first"), writer("reviser", lambda: "second")
     key = planner.output_key = "temp:plan" if how == "temporary" else "plan"
@@ -169,7 +169,7 @@ class EventReader(BaseAgent):
 
 @pytest.mark.parametrize("output_key", ["plan", None])
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_skipped_turn_repeats_its_text_for_its_parent_only(chat, resume, output_key):
     drafts = count()
     planner = writer("planner", lambda: f"draft {next(drafts)}")
@@ -180,7 +180,7 @@ async def test_skipped_turn_repeats_its_text_for_its_parent_only(chat, resume, o
 
 @pytest.mark.parametrize("resume", FORMS)
 @pytest.mark.parametrize("place", ["text", "state"])
-@rehearsed
+@with_chat
 async def test_numbered_text_does_not_identify_an_item(chat, resume, place):
     current, done = [], set()
 
@@ -196,7 +196,7 @@ async def test_numbered_text_does_not_identify_an_item(chat, resume, place):
     assert await finish(chat, chat.sequence(buyer, resume=resume)) == UNPROVEN
 
 
-@rehearsed
+@with_chat
 async def test_approval_does_not_repeat_the_revisions_of_a_draft(chat):
     drafts = count()
     loop = LoopAgent(name="loop", max_iterations=2, sub_agents=[writer("reviser", lambda: f"draft {next(drafts)}")])
@@ -204,7 +204,7 @@ async def test_approval_does_not_repeat_the_revisions_of_a_draft(chat):
     assert (await finish(chat, chat.sequence(in_turn(loop, publish))), effects) == (COMMITTED, ["draft 1"])
 
 
-@rehearsed
+@with_chat
 async def test_planner_that_runs_after_each_approval_rolls_back(chat):
     drafts = count()
     planner = writer("planner", lambda: f"draft {next(drafts)}", instruction=lambda context: "Plan.")
@@ -214,7 +214,7 @@ async def test_planner_that_runs_after_each_approval_rolls_back(chat):
 
 
 @pytest.mark.parametrize("place", ["sequence", "custom", "parallel"])
-@rehearsed
+@with_chat
 async def test_callback_that_changes_the_state_does_not_hide_an_interrupted_call(chat, place):
     def count_starts(callback_context):
         callback_context.state["starts"] = callback_context.state.get("starts", 0) + 1
@@ -229,7 +229,7 @@ async def test_callback_that_changes_the_state_does_not_hide_an_interrupted_call
     assert (await finish(chat, chat.sequence(*children)), sorted(effects)) == (COMMITTED, [*"ab"])
 
 
-@rehearsed
+@with_chat
 async def test_credential_of_a_later_agent_is_no_input(chat):
     signing_in = agent("signing_in", ("login", {"name": "key"}), tool=login)
     root = chat.sequence(in_turn(in_turn(buying("tea"), name="inner"), signing_in))
@@ -237,14 +237,14 @@ async def test_credential_of_a_later_agent_is_no_input(chat):
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_nested_sequence_does_not_repeat_its_first_stage_after_a_crash(chat, resume):
     inner = chat.sequence(buying("tea"), buying("cup"), name="inner")
     await chat.start(chat.sequence(in_turn(inner), resume=resume), True, kill=lambda event: event.author == "tea")
     assert (await chat.resume(), effects) == (COMMITTED, ["tea", "cup"])
 
 
-@rehearsed
+@with_chat
 async def test_finished_inner_agent_does_not_ask_again(chat):
     signing = LlmAgent(
         name="signing", model=Reader(first="sign"), tools=[FunctionTool(sign, require_confirmation=True)]

@@ -10,7 +10,7 @@ from google.adk.events import Event, EventActions
 from google.genai import types
 
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded
 from tests.sdk.adk.models import Worker
 from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN
@@ -108,7 +108,7 @@ async def run_loop(chat, way, stop, child="model", *, resume=True, midway=True):
 @pytest.mark.parametrize(("way", "stop"), [*product(WAYS, ["after a"]), *product(WAYS[:2], ["b", "pause"])])
 @pytest.mark.parametrize("midway", [True, False])
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_each_item_gets_one_turn(chat, way, stop, midway, resume):
     expected = COMMITTED if midway and stop != "after a" else AFTER_A_SKIP[resume]  # It only continues a turn.
     assert await run_loop(chat, way, stop, resume=resume, midway=midway) == (expected, "abc")
@@ -119,7 +119,7 @@ async def test_each_item_gets_one_turn(chat, way, stop, midway, resume):
     ("way", "stop"), [*product(PROMPTS, ["after a"]), *product(PROMPTS[:1], ["b", "after b", "pause"])]
 )
 @pytest.mark.parametrize(("midway", "resume"), [(True, True), (True, "rerun"), (False, True)])
-@rehearsed
+@with_chat
 async def test_prompt_identifies_the_turn_of_an_item_in_a_variable(chat, way, stop, midway, resume):
     expected = UNPROVEN if resume is True else COMMITTED
     assert await run_loop(chat, way, stop, resume=resume, midway=midway) == (expected, "abc")
@@ -128,21 +128,21 @@ async def test_prompt_identifies_the_turn_of_an_item_in_a_variable(chat, way, st
 @pytest.mark.slow
 @pytest.mark.parametrize(("child", "stop"), [("nested", "after a"), ("with approver", "pause"), ("stage", "pause")])
 @pytest.mark.parametrize("midway", [True, False])
-@rehearsed
+@with_chat
 async def test_input_identifies_the_turn_of_any_sub_agent(chat, child, stop, midway):
     expected = COMMITTED if midway and child == "stage" else UNPROVEN
     assert await run_loop(chat, "state", stop, child, midway=midway) == (expected, "abc")
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_stage_with_new_input_runs_only_if_its_earlier_turns_are_kept(chat, resume):
     (status, reason), done = await run_loop(chat, "state", "after a", "stage", resume=resume)
     assert (status, done) == (("committed", "abc") if resume == "rerun" else ("compensated", "aundo a"))
     assert resume == "rerun" or "gave worker other input" in reason
 
 
-@rehearsed
+@with_chat
 async def test_repeated_text_does_not_hide_a_call_that_follows_an_answer(chat):
     worker = agent("worker", ("confirm", {"name": "first"}), "second")
     hooks["second"] = chat.kill

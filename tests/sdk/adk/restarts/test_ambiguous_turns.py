@@ -9,7 +9,7 @@ from google.adk.events import EventActions
 from google.adk.plugins.base_plugin import BasePlugin
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, jobs, with_chat, work
 from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded, Counting, buy, changes
 from tests.sdk.adk.loops import filling, finish, looping, may_crash, stage, worker
 from tests.sdk.adk.models import Reader
@@ -26,13 +26,13 @@ def charging(kind):
 
 @pytest.mark.parametrize("kind", ["stage", "tool"])
 @pytest.mark.parametrize(("gives", "crash"), [("", "a"), ("", "b"), ("position", "a"), ("position", "b")])
-@rehearsed
+@with_chat
 async def test_equal_requests_of_a_loop_that_continues_midway_roll_back(chat, kind, gives, crash):
     assert is_refused(await finish(chat, chat.sequence(looping(charging(kind), [], gives=gives, midway=True)), crash))
 
 
 @pytest.mark.parametrize("total", [2, 3])
-@rehearsed
+@with_chat
 async def test_counter_that_follows_each_turn_does_not_hide_a_skipped_request(chat, total):
     async def code(state):
         for number in range(state.get("done", 0), total):
@@ -48,7 +48,7 @@ async def test_counter_that_follows_each_turn_does_not_hide_a_skipped_request(ch
 
 @pytest.mark.parametrize("resume", FORMS)
 @pytest.mark.parametrize("stop", ["a", "crash a", "crash b"])
-@rehearsed
+@with_chat
 async def test_request_that_pops_a_queue_has_no_plain_commit(chat, resume, stop):
     queue = [*"abcdef"]
 
@@ -62,7 +62,7 @@ async def test_request_that_pops_a_queue_has_no_plain_commit(chat, resume, stop)
     assert (await chat.resume())[0] == "compensated"
 
 
-@rehearsed
+@with_chat
 async def test_queue_after_the_commit_is_reported(chat):
     queue = iter("abcdef")
     mailer = looping(saga_stage(work, request=lambda state: Job(next(queue))), [], gives="", orders=["x"])
@@ -73,14 +73,14 @@ async def test_queue_after_the_commit_is_reported(chat):
 @pytest.mark.parametrize(
     ("gives", "stop", "items"), [("position", "crash b", "abcd"), ("position", "b", "abc"), ("", "b", "abc")]
 )
-@rehearsed
+@with_chat
 async def test_shortened_list_under_rerun_has_no_plain_commit(chat, gives, stop, items):
     hooks[stop], current = chat.kill, []
     buyer = looping(worker(current, "function"), current, gives=gives, midway=True, orders=[items])
     assert await finish(chat, chat.sequence(buyer, resume="rerun")) == UNPROVEN
 
 
-@rehearsed
+@with_chat
 async def test_rerun_with_fewer_turns_rolls_back(chat):
     current = []
 
@@ -93,7 +93,7 @@ async def test_rerun_with_fewer_turns_rolls_back(chat):
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_prompt_with_a_time_needs_rerun(chat, resume):
     clock = count()
     child = charging("tool")
@@ -103,7 +103,7 @@ async def test_prompt_with_a_time_needs_rerun(chat, resume):
     assert (await chat.process.client.get(chat.state["saga_id"])).unproven == (resume is True)
 
 
-@rehearsed
+@with_chat
 async def test_assumption_outlives_its_run_and_not_its_saga(chat):
     await chat.start(chat.sequence(Counting(name="buyer", in_session=True), pause()), True, kill=changes("done"))
     await chat.resume()
@@ -111,14 +111,14 @@ async def test_assumption_outlives_its_run_and_not_its_saga(chat):
     assert (await chat.send("another order"), chat.values("saga_unproven")) == (COMMITTED, [True, False, False])
 
 
-@rehearsed
+@with_chat
 async def test_agent_state_that_is_read_claims_earlier_steps_under_rerun(chat):
     root = chat.sequence(Counting(name="buyer", in_session=False), resume="rerun")
     await chat.start(root, True, kill=lambda event: "done" in (event.actions.agent_state or {}))
     assert (await chat.resume(), effects) == (COMMITTED, [*"abc"])
 
 
-@rehearsed
+@with_chat
 async def test_agent_state_does_not_claim_a_choice_that_its_run_had_dropped(chat):
     choices = iter(["tea", "cup"])
 
@@ -140,7 +140,7 @@ async def test_agent_state_does_not_claim_a_choice_that_its_run_had_dropped(chat
 
 
 @pytest.mark.parametrize("crash", ["a", "b"])
-@rehearsed
+@with_chat
 async def test_item_from_a_tool_callback_starts_a_new_turn(chat, crash):
     current = []
     root = chat.sequence(looping(filling(lambda state: current[-1]), current, gives="", midway=True))
@@ -148,7 +148,7 @@ async def test_item_from_a_tool_callback_starts_a_new_turn(chat, crash):
 
 
 @pytest.mark.parametrize("how", ["own step", "response"])
-@rehearsed
+@with_chat
 async def test_position_does_not_skip_an_item_that_a_callback_adds(chat, how):
     current, child = [], charging("tool")
 
@@ -165,7 +165,7 @@ async def test_position_does_not_skip_an_item_that_a_callback_adds(chat, how):
     assert is_refused(outcome) if how == "response" else (outcome, effects) == (UNPROVEN, [*"abcd"])
 
 
-@rehearsed
+@with_chat
 async def test_logging_plugin_does_not_make_a_planner_plan_again(chat):
     async def code(state):
         for name in ("planner", "work", "asking"):
@@ -190,7 +190,7 @@ async def stamp(request: Stamped) -> None:
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_coarse_time_from_a_default_factory_is_no_difference(chat, resume):
     child = saga_stage(stamp, request=lambda state: {"name": state["item"]}, undo=stamp)
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), "b")
@@ -198,7 +198,7 @@ async def test_coarse_time_from_a_default_factory_is_no_difference(chat, resume)
 
 
 @pytest.mark.parametrize("crash", ["a", "b"])
-@rehearsed
+@with_chat
 async def test_positions_with_distinct_requests_commit(chat, crash):
     current = []
     root = chat.sequence(looping(stage(current), current, gives="position"), resume="rerun")
@@ -219,7 +219,7 @@ class Checker(Reader):
 @pytest.mark.parametrize("resume", FORMS)
 @pytest.mark.parametrize("repeatable", [False, True])
 @pytest.mark.parametrize("stop", ["pause", "b", "crash b"])
-@rehearsed
+@with_chat
 async def test_distinct_items_commit_beside_a_plain_tool(chat, resume, repeatable, stop):
     def check():
         return {"ok": True}

@@ -8,7 +8,7 @@ from google.adk.agents import BaseAgent, ParallelAgent, SequentialAgent
 from google.adk.events import Event, EventActions
 
 from amends.adk import current_saga
-from tests.sdk.adk.chat import agent, effects, hooks, rehearsed
+from tests.sdk.adk.chat import agent, effects, hooks, with_chat
 from tests.sdk.adk.custom_agents import AFTER_A_SKIP, FORMS, Coded, Counting, buy, changes
 from tests.sdk.adk.outcomes import COMMITTED, UNPROVEN, is_undone
 from tests.sdk.adk.stages import buying, pause
@@ -25,7 +25,7 @@ def warned(caplog):
 @pytest.mark.parametrize("how", ["own step", "agent state", "stage", "tool", "nested", "held stage", "held tool"])
 @pytest.mark.parametrize(("second", "pauses"), [("tea", True), ("cup", True), ("cup", False)])
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_restarted_agent_never_commits_two_choices_silently(chat, caplog, how, pauses, second, resume):
     choices = iter(["tea", second])
 
@@ -63,7 +63,7 @@ async def test_restarted_agent_never_commits_two_choices_silently(chat, caplog, 
 
 @pytest.mark.parametrize("second", ["tea", "cup"])
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_agent_state_does_not_hide_a_sub_agents_step(chat, caplog, second, resume):
     choices = iter(["tea", second])
 
@@ -78,7 +78,7 @@ async def test_agent_state_does_not_hide_a_sub_agents_step(chat, caplog, second,
 
 
 @pytest.mark.parametrize("stop", ["unfinished sub-agent", "interrupted step", "interrupted stage"])
-@rehearsed
+@with_chat
 async def test_visible_change_of_branch_rolls_back_by_default(chat, stop):
     choices = iter(["tea", "cup"])
 
@@ -97,7 +97,7 @@ async def test_visible_change_of_branch_rolls_back_by_default(chat, stop):
 
 
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_keep_of_a_sub_agent_leaves_out_the_steps_that_it_skipped(chat, second):
     choices, database = iter(["tea", second]), []
 
@@ -122,7 +122,7 @@ async def test_keep_of_a_sub_agent_leaves_out_the_steps_that_it_skipped(chat, se
 
 
 @pytest.mark.parametrize("child", ["left early", "with a callback"])
-@rehearsed
+@with_chat
 async def test_rerun_knows_the_owner_of_a_step_that_follows_a_sub_agent(chat, child):
     choices = iter(["tea", "cup"])
 
@@ -143,7 +143,7 @@ async def test_rerun_knows_the_owner_of_a_step_that_follows_a_sub_agent(chat, ch
 
 @pytest.mark.parametrize("crashes_again", [False, True])
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_withdrawn_choice_has_no_plain_commit(chat, crashes_again, resume):
     choices = iter(["tea", "", ""])
 
@@ -162,7 +162,7 @@ async def test_withdrawn_choice_has_no_plain_commit(chat, crashes_again, resume)
 @pytest.mark.parametrize("how", ["own step", "model", "tool"])
 @pytest.mark.parametrize("stop", ["after a", "inside b"])
 @pytest.mark.parametrize(("resume", "resumable"), [(True, True), (True, False), ("rerun", True)])
-@rehearsed
+@with_chat
 async def test_code_with_a_database_of_its_own_commits(chat, caplog, how, stop, resume, resumable):
     database = set()
 
@@ -195,7 +195,7 @@ async def test_code_with_a_database_of_its_own_commits(chat, caplog, how, stop, 
 
 
 @pytest.mark.parametrize("stop", ["between turns", "inside a turn"])
-@rehearsed
+@with_chat
 async def test_agent_that_continues_a_loop_runs_its_sub_agent_for_each_item(chat, stop):
     async def code(state):
         for number in range(state.get("done", 0), 3):
@@ -212,7 +212,7 @@ async def test_agent_that_continues_a_loop_runs_its_sub_agent_for_each_item(chat
 
 @pytest.mark.parametrize("owner", ["model", "sequential"])
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_callback_that_runs_again_commits_one_choice_or_none(chat, owner, second):
     choices = iter(["tea", second])
 
@@ -229,7 +229,7 @@ async def test_callback_that_runs_again_commits_one_choice_or_none(chat, owner, 
 
 @pytest.mark.parametrize("how", ["own step", "stage"])
 @pytest.mark.parametrize("stop", ["step", "pause", "parallel pause", "checkpoint", "between"])
-@rehearsed
+@with_chat
 async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, stop):
     async def code(state):
         for name in ("a", "b", "c"):
@@ -253,7 +253,7 @@ async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, 
 
 @pytest.mark.parametrize("in_session", [True, False])
 @pytest.mark.parametrize("done", [1, 2])
-@rehearsed
+@with_chat
 async def test_agent_that_reads_its_progress_goes_on_to_a_new_step(chat, in_session, done):
     def is_stored(event):
         return (event.actions.agent_state or event.actions.state_delta).get("done") == done
@@ -262,7 +262,7 @@ async def test_agent_that_reads_its_progress_goes_on_to_a_new_step(chat, in_sess
     assert (await chat.resume(), effects) == (UNPROVEN if in_session else COMMITTED, ["a", "b", "c"])
 
 
-@rehearsed
+@with_chat
 async def test_state_that_a_parent_holds_follows_a_restarted_sequence(chat):
     seen = []
 
@@ -276,7 +276,7 @@ async def test_state_that_a_parent_holds_follows_a_restarted_sequence(chat):
     assert seen == [(3, "committed")]
 
 
-@rehearsed
+@with_chat
 async def test_state_change_of_a_restarted_agent_does_not_hide_an_interrupted_call(chat):
     async def code(state):
         yield {"started": True}
@@ -288,7 +288,7 @@ async def test_state_change_of_a_restarted_agent_does_not_hide_an_interrupted_ca
 
 
 @pytest.mark.parametrize("how", ["handles an error", "ends the invocation", "stops waiting"])
-@rehearsed
+@with_chat
 async def test_custom_agent_that_finishes_in_an_unusual_way_commits(chat, how):
     class Unusual(BaseAgent):
         async def _run_async_impl(self, ctx):
@@ -309,14 +309,14 @@ async def test_custom_agent_that_finishes_in_an_unusual_way_commits(chat, how):
     assert (outcome, effects[0]) == (UNPROVEN if how == "stops waiting" else COMMITTED, "a")
 
 
-@rehearsed
+@with_chat
 async def test_nested_sequence_cannot_be_stricter_than_the_outer_one(chat):
     status, reason = await chat.start(chat.sequence(chat.sequence(buying("a"), name="inner", resume="rerun")))
     assert (status, effects) == ("compensated", [])
     assert 'set resume="rerun" on the outer' in reason
 
 
-@rehearsed
+@with_chat
 async def test_parallel_sequences_each_find_their_recorded_results(chat):
     database = set()
 

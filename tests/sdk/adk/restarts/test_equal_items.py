@@ -6,7 +6,7 @@ from google.adk.events import Event, EventActions
 from google.adk.tools import AgentTool
 
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, hooks, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.custom_agents import Coded
 from tests.sdk.adk.loops import finish, may_crash
 from tests.sdk.adk.models import Reader
@@ -57,7 +57,7 @@ def buyer(kind, items, position, *, asks=False, drops_events=False):
 @pytest.mark.parametrize("kind", ["stage", "tool"])
 @pytest.mark.parametrize(("items", "crash"), [("aa", "turn 0"), ("abb", "turn 1"), ("abab", "turn 1")])
 @pytest.mark.parametrize("position", ["database", "keep"])
-@rehearsed
+@with_chat
 async def test_undeclared_loop_with_an_equal_item_is_unproven(chat, caplog, kind, items, crash, position):
     resume = "rerun" if position == "keep" else True
     assert await finish(chat, chat.sequence(buyer(kind, items, position), resume=resume), crash) == UNPROVEN
@@ -65,7 +65,7 @@ async def test_undeclared_loop_with_an_equal_item_is_unproven(chat, caplog, kind
 
 
 @pytest.mark.parametrize("place", ["pause", "dropped events", "agent tool", "after_commit"])
-@rehearsed
+@with_chat
 async def test_equal_item_is_reported_in_each_place(chat, place):
     loop = buyer("stage", "aa", "database", asks=place == "pause", drops_events=place == "dropped events")
     if place == "agent tool":
@@ -81,14 +81,14 @@ async def test_equal_item_is_reported_in_each_place(chat, place):
 @pytest.mark.parametrize("kind", ["stage", "tool"])
 @pytest.mark.parametrize("position", ["nowhere", "agent_state"])
 @pytest.mark.parametrize(("items", "crash"), [("aa", "turn 0"), ("aa", "state 0"), ("abab", "turn 2"), ("abb", "b")])
-@rehearsed
+@with_chat
 async def test_declared_loop_has_each_effect_once(chat, kind, position, items, crash):
     hooks[crash] = chat.kill
     outcome = await finish(chat, chat.sequence(buyer(kind, items, position), resume="rerun"), crash)
     assert (outcome, effects) == (COMMITTED, [*items])
 
 
-@rehearsed
+@with_chat
 async def test_next_item_that_continues_a_paused_turn_is_unproven(chat):
     queue = [*"ab"]
 
@@ -102,7 +102,7 @@ async def test_next_item_that_continues_a_paused_turn_is_unproven(chat):
     assert (outcome, effects) == (UNPROVEN, ["a"])
 
 
-@rehearsed
+@with_chat
 async def test_model_may_not_choose_again_before_an_unfinished_sub_agent(chat):
     choices = iter(["tea", "cup"])
 

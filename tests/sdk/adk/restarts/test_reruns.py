@@ -6,7 +6,7 @@ from google.adk.events import Event, EventActions
 from google.adk.tools import AgentTool
 
 from amends.adk import current_saga, saga_stage, saga_tool
-from tests.sdk.adk.chat import agent, effects, hooks, jobs, rehearsed, work
+from tests.sdk.adk.chat import agent, effects, hooks, jobs, with_chat, work
 from tests.sdk.adk.custom_agents import Coded, buy, changes
 from tests.sdk.adk.loops import hiding, may_crash
 from tests.sdk.adk.models import Reader
@@ -60,7 +60,7 @@ async def run_loop(chat, where, stops, *, midway, keeps=False, beside=(), saves=
 @pytest.mark.parametrize("where", PLACES)
 @pytest.mark.parametrize("stop", ["crash a", "pause"])
 @pytest.mark.parametrize("midway", [True, False])
-@rehearsed
+@with_chat
 async def test_item_that_only_code_reads_is_bought_once(chat, where, stop, midway):
     expected = COMMITTED if "step" in where and not midway else UNPROVEN  # A step's name shows that it is a repeat.
     assert (await run_loop(chat, where, [stop], midway=midway), effects) == (expected, ["a", "b", "c"])
@@ -69,7 +69,7 @@ async def test_item_that_only_code_reads_is_bought_once(chat, where, stop, midwa
 @pytest.mark.parametrize("where", ["tool result", "nested prompt"])
 @pytest.mark.parametrize("stops", [["crash a", "b"], ["crash a", "crash b"]])
 @pytest.mark.parametrize("midway", [True, False])
-@rehearsed
+@with_chat
 async def test_second_crash_changes_nothing(chat, where, stops, midway):
     assert (await run_loop(chat, where, stops, midway=midway), effects) == (UNPROVEN, ["a", "b", "c"])
 
@@ -77,7 +77,7 @@ async def test_second_crash_changes_nothing(chat, where, stops, midway):
 @pytest.mark.parametrize("where", ["stage", "model"])
 @pytest.mark.parametrize("stop", ["crash a", "pause"])
 @pytest.mark.parametrize("midway", [True, False])
-@rehearsed
+@with_chat
 async def test_item_that_only_a_stage_or_a_model_knows_has_no_plain_commit(chat, where, stop, midway):
     outcome = await run_loop(chat, where, [stop], midway=midway)
     is_new_item = midway and (where, stop) != ("model", "crash a")  # Earlier releases committed that loop.
@@ -85,23 +85,23 @@ async def test_item_that_only_a_stage_or_a_model_knows_has_no_plain_commit(chat,
 
 
 @pytest.mark.parametrize("where", ["stage", "model"])
-@rehearsed
+@with_chat
 async def test_agent_state_that_the_reason_advises_lets_the_loop_commit(chat, where):
     assert (await run_loop(chat, where, ["crash a"], midway=True, saves=True), effects) == (COMMITTED, [*"abc"])
 
 
-@rehearsed
+@with_chat
 async def test_kept_stage_takes_its_next_item(chat):
     assert (await run_loop(chat, "stage", ["crash a"], midway=True, keeps=True), effects) == (COMMITTED, [*"abc"])
 
 
-@rehearsed
+@with_chat
 async def test_equal_request_beside_a_new_item_is_not_taken_for_a_repeat(chat):
     assert is_refused(await run_loop(chat, "tool result", ["crash a"], midway=True, beside=[buying("fee")]))
 
 
 @pytest.mark.parametrize("is_given", [False, True])
-@rehearsed
+@with_chat
 async def test_generated_field_counts_only_if_the_request_sets_it(chat, is_given):
     current = []
 
@@ -121,7 +121,7 @@ async def test_generated_field_counts_only_if_the_request_sets_it(chat, is_given
 
 @pytest.mark.parametrize("crashes_again", [False, True])
 @pytest.mark.parametrize("stop", ["turn", "state"])
-@rehearsed
+@with_chat
 async def test_model_that_makes_another_call_on_the_same_input_has_no_plain_commit(chat, stop, crashes_again):
     choices = iter(["tea", "cup", "cup"])
 
@@ -140,7 +140,7 @@ async def test_model_that_makes_another_call_on_the_same_input_has_no_plain_comm
 
 @pytest.mark.parametrize("how", ["resumable", "second crash", "not resumable", "left early", "agent tool"])
 @pytest.mark.parametrize("second", ["tea", "cup"])
-@rehearsed
+@with_chat
 async def test_code_that_follows_a_models_second_answer_rolls_back(chat, how, second):
     class Buyer(BaseAgent):
         async def _run_async_impl(self, ctx):
@@ -166,7 +166,7 @@ async def test_code_that_follows_a_models_second_answer_rolls_back(chat, how, se
     assert (outcome, effects) == (expected, ["tea"]) if second == "tea" else is_undone(outcome[0])
 
 
-@rehearsed
+@with_chat
 async def test_router_that_chooses_again_with_a_plain_tool_rolls_back(chat):
     def route(name: str, tool_context):
         tool_context.state["route"] = name
@@ -183,7 +183,7 @@ async def test_router_that_chooses_again_with_a_plain_tool_rolls_back(chat):
     assert is_refused(await chat.resume())
 
 
-@rehearsed
+@with_chat
 async def test_planner_without_code_does_not_plan_again_after_a_pause(chat):
     async def code(state):
         for name in ("planner", "work", "asking"):
@@ -196,7 +196,7 @@ async def test_planner_without_code_does_not_plan_again_after_a_pause(chat):
 
 
 @pytest.mark.parametrize("tool", ["approve", "sign"])
-@rehearsed
+@with_chat
 async def test_each_approver_of_a_custom_agent_asks_once(chat, tool):
     class InOrder(BaseAgent):
         async def _run_async_impl(self, ctx):

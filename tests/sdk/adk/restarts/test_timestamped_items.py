@@ -13,7 +13,7 @@ from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
 from tests.sdk.adk.apps import login, wait
-from tests.sdk.adk.chat import Job, effects, rehearsed, work
+from tests.sdk.adk.chat import Job, effects, with_chat, work
 from tests.sdk.adk.loops import finish
 from tests.sdk.adk.outcomes import UNPROVEN, is_rolled_back
 
@@ -67,14 +67,14 @@ def timed_loop(kind, where, *, midway=False):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@rehearsed
+@with_chat
 async def test_item_beside_a_time_identifies_its_turn(chat, kind):
     outcome = await finish(chat, chat.sequence(timed_loop(kind, "key")))
     assert (outcome, effects, len(chat.questions)) == (UNPROVEN, [*"abc"], 3)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@rehearsed
+@with_chat
 async def test_new_time_under_rerun_rolls_back_at_once_and_is_named(chat, kind):
     outcome = await finish(chat, chat.sequence(timed_loop(kind, "key"), resume="rerun"))
     assert (is_rolled_back(outcome), effects) == (True, ["a", "undo a"])
@@ -82,13 +82,13 @@ async def test_new_time_under_rerun_rolls_back_at_once_and_is_named(chat, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@rehearsed
+@with_chat
 async def test_loop_from_the_top_does_not_ask_forever(chat, kind):
     assert is_rolled_back(await finish(chat, chat.sequence(timed_loop(kind, "text"))))
 
 
 @pytest.mark.parametrize("kind", ["tool", "login", "wait"])
-@rehearsed
+@with_chat
 async def test_new_text_does_not_hide_the_answer_of_a_loop_that_continues_midway(chat, kind):
     outcome = await finish(chat, chat.sequence(timed_loop(kind, "text", midway=True)))
     assert (outcome, effects, len(chat.questions)) == (UNPROVEN, [*"abc"], 3)

@@ -9,7 +9,7 @@ from google.adk.plugins.base_plugin import BasePlugin
 from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
-from tests.sdk.adk.chat import Job, agent, effects, jobs, rehearsed, work
+from tests.sdk.adk.chat import Job, agent, effects, jobs, with_chat, work
 from tests.sdk.adk.custom_agents import FORMS
 from tests.sdk.adk.loops import filling, finish, hiding, looping, stage, worker
 from tests.sdk.adk.models import Scripted
@@ -39,7 +39,7 @@ def drafting(request, **options):
 
 
 @pytest.mark.parametrize("kind", ["instruction", "request"])
-@rehearsed
+@with_chat
 async def test_function_that_takes_from_a_queue_runs_once_per_turn(chat, kind):
     queue = iter("abcdefghi")
     child = LlmAgent(name="worker", model=agent("x").model, instruction=lambda _: next(queue))
@@ -48,7 +48,7 @@ async def test_function_that_takes_from_a_queue_runs_once_per_turn(chat, kind):
 
 
 @pytest.mark.parametrize("way", ["crash", "questions", "drafts"])
-@rehearsed
+@with_chat
 async def test_counter_beside_the_recipient_sends_no_second_message(chat, way):
     numbers = count()
 
@@ -61,7 +61,7 @@ async def test_counter_beside_the_recipient_sends_no_second_message(chat, way):
 
 
 @pytest.mark.parametrize("resume", FORMS)
-@rehearsed
+@with_chat
 async def test_stage_that_reads_its_last_result_is_compared(chat, resume):
     current = []
     child = saga_stage(work, request=lambda state: Job(current[-1], len(state.get("last", ""))), output_key="last")
@@ -70,7 +70,7 @@ async def test_stage_that_reads_its_last_result_is_compared(chat, resume):
 
 
 @pytest.mark.parametrize(("is_after", "midway"), [(False, False), (True, False), (True, True)])
-@rehearsed
+@with_chat
 async def test_request_is_compared_with_the_draft_of_its_own_turn(chat, is_after, midway):
     current = []
     loop = looping(drafting(lambda state: Job(current[-1] + state["draft"])), current, gives="", midway=midway)
@@ -78,7 +78,7 @@ async def test_request_is_compared_with_the_draft_of_its_own_turn(chat, is_after
     assert (await finish(chat, root, "b"), effects) == (COMMITTED, ["au", "bv", "cw"])
 
 
-@rehearsed
+@with_chat
 async def test_request_that_cannot_be_built_again_rolls_back(chat):
     child = drafting(lambda state: Job(state["temp:draft"]))
     child.sub_agents[0].output_key = "temp:draft"
@@ -88,7 +88,7 @@ async def test_request_that_cannot_be_built_again_rolls_back(chat):
 
 
 @pytest.mark.parametrize("midway", [True, False])
-@rehearsed
+@with_chat
 async def test_nested_generated_id_does_not_hide_the_item(chat, midway):
     current = []
     child = saga_stage(check_out, request=lambda state: Basket([Order(current[-1])]))
@@ -97,7 +97,7 @@ async def test_nested_generated_id_does_not_hide_the_item(chat, midway):
 
 
 @pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
-@rehearsed
+@with_chat
 async def test_call_does_not_repeat_a_step_that_a_callback_redirected(chat, resumable, crash):
     child = filling(lambda state: "a" if state["item"] == "a" else "the item")
     root = chat.sequence(looping(child, [], midway=True, orders=["ab"]))
@@ -108,7 +108,7 @@ async def test_call_does_not_repeat_a_step_that_a_callback_redirected(chat, resu
 
 
 @pytest.mark.parametrize("way", ["function", "callback"])
-@rehearsed
+@with_chat
 async def test_recipient_that_only_code_supplies_is_not_skipped_silently(chat, way):
     current = []
 
@@ -123,7 +123,7 @@ async def test_recipient_that_only_code_supplies_is_not_skipped_silently(chat, w
 
 
 @pytest.mark.parametrize("resumable", [True, False])
-@rehearsed
+@with_chat
 async def test_text_before_a_call_does_not_end_the_turn(chat, resumable):
     text, sizes = types.Part(text="Let me buy that."), count()
     calls = [types.Part.from_function_call(name="work", args={"name": "tea"}) for _ in range(2)]
@@ -138,7 +138,7 @@ async def test_text_before_a_call_does_not_end_the_turn(chat, resumable):
 
 @pytest.mark.parametrize("way", ["function", "callback", "tool result", "arguments"])
 @pytest.mark.parametrize(("crash", "midway"), [("a", True), ("b", True), ("b", False)])
-@rehearsed
+@with_chat
 async def test_shortened_list_is_not_taken_for_a_start_from_the_top(chat, way, crash, midway):
     current = []
     child = hiding(chat, way, current) if way == "tool result" else worker(current, way)
@@ -148,7 +148,7 @@ async def test_shortened_list_is_not_taken_for_a_start_from_the_top(chat, way, c
     assert is_rolled_back(outcome) if midway else (outcome, effects) == (COMMITTED, [*"abc"])
 
 
-@rehearsed
+@with_chat
 async def test_plugin_that_changes_nothing_causes_no_rollback(chat):
     chat.plugins.append(BasePlugin("log"))
     root = chat.sequence(looping(buying("fee"), []), resume="rerun")

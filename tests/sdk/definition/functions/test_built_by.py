@@ -42,7 +42,7 @@ from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload
 from amends._storage.outbox.starts import CONTENT_TYPE, Router
 from amends.outbox import PublishError, PublisherUnavailableError
-from amends.testing import FaultMatrix, Rehearsal, run
+from amends.testing import FaultMatrix, Rehearsal
 from amends.v1 import saga_definition_pb2
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -50,6 +50,7 @@ from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest, SignalSaga
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.validation.registration import resolve
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -180,16 +181,6 @@ class Shop:
         await self.api.SignalSaga(SignalSagaRequest(saga_id=saga_id, step=step, payload=self.packed(value, step)))
 
 
-def rehearsed(test):
-    """Run an async test on virtual time."""
-
-    @wraps(test)
-    def sync(**arguments):
-        run(partial(test, **arguments))
-
-    return sync
-
-
 @asynccontextmanager
 async def refused(code, text):
     with pytest.raises(grpc.aio.AioRpcError) as raised:
@@ -209,7 +200,7 @@ def shop():
 
 @orders
 @pytest.mark.parametrize("grpcurl", [False, True])
-@rehearsed
+@on_virtual_time
 async def test_validators_and_factories_run_once_for_each_saga(shop, order, grpcurl):
     async with shop.running(shop.paying(order)):
         books.checks, books.day = 0, 2
@@ -222,7 +213,7 @@ async def test_validators_and_factories_run_once_for_each_saga(shop, order, grpc
 
 
 @orders
-@rehearsed
+@on_virtual_time
 async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, order):
     """S2."""
 
@@ -248,7 +239,7 @@ async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, o
 
 @orders
 @pytest.mark.parametrize("by_name", [False, True])
-@rehearsed
+@on_virtual_time
 async def test_python_start_is_not_validated_again(shop, order, by_name):
     async with shop.running(saga := shop.paying(order)) as rehearsal:
         given = order(amount=5000)
@@ -259,7 +250,7 @@ async def test_python_start_is_not_validated_again(shop, order, by_name):
 
 
 @orders
-@rehearsed
+@on_virtual_time
 async def test_invalid_input_starts_nothing_and_its_id_stays_free(shop, order):
     async with shop.running(shop.paying(order)):
         async with refused(INVALID, "the amount must be positive"):
@@ -269,7 +260,7 @@ async def test_invalid_input_starts_nothing_and_its_id_stays_free(shop, order):
 
 
 @orders
-@rehearsed
+@on_virtual_time
 async def test_repeated_start_is_recognised_by_what_was_sent(shop, order):
     """S9."""
     async with shop.running(shop.paying(order)) as rehearsal:
@@ -301,7 +292,7 @@ class Basket(BaseModel):
     desk: Annotated[str, AfterValidator(str.lower)] = "shop"
 
 
-@rehearsed
+@on_virtual_time
 async def test_every_reader_gets_the_built_input(shop):
     def decline():
         if len(shop.seen) > 3:
@@ -324,7 +315,7 @@ async def test_every_reader_gets_the_built_input(shop):
     assert [each.text for each in shop.seen] == ["a!", "b!", "shop", "shop", "fast", "fast"]
 
 
-@rehearsed
+@on_virtual_time
 async def test_error_does_not_quote_a_redacted_field(shop):
     note = shop.step("note", Note)
     saga = Saga("secret", input=Basket, built_by=shop.service)
@@ -353,7 +344,7 @@ def offer(shop):
     return saga
 
 
-@rehearsed
+@on_virtual_time
 async def test_invalid_signal_is_refused_and_the_step_keeps_waiting(shop):
     async with shop.running(offer(shop)) as rehearsal:
         await shop.start("s", {"text": ""})
@@ -369,7 +360,7 @@ async def test_invalid_signal_is_refused_and_the_step_keeps_waiting(shop):
     assert [(each.amount, each.day) for each in shop.seen] == [(100, 2)]
 
 
-@rehearsed
+@on_virtual_time
 async def test_rejected_if_tests_the_built_signal(shop):
     async with shop.running(saga := offer(shop)) as rehearsal:
         await shop.start("s", {"text": ""})
@@ -379,7 +370,7 @@ async def test_rejected_if_tests_the_built_signal(shop):
     assert end.reason == "SIGNAL_REJECTED"
 
 
-@rehearsed
+@on_virtual_time
 async def test_python_payloads_do_not_need_the_builder(shop):
     other = Service(f"{shop.service.name}Builder")
     note = shop.step("note", Note)
@@ -395,7 +386,7 @@ async def test_python_payloads_do_not_need_the_builder(shop):
     assert shop.seen == [Note("hello")]
 
 
-@rehearsed
+@on_virtual_time
 async def test_client_retries_a_start_and_a_signal_until_the_builder_is_back(shop):
     async def once_released(call):
         hold = {"scope": Hold.SCOPE_PARTICIPANT, "target": "shop", "reason": "deployment", "claimed_actor": "test"}
@@ -414,7 +405,7 @@ async def test_client_retries_a_start_and_a_signal_until_the_builder_is_back(sho
     assert [each.amount for each in shop.seen] == [100]
 
 
-@rehearsed
+@on_virtual_time
 async def test_missing_builder_ends_a_run_and_does_not_pause_the_outbox(shop, monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
     note = shop.step("note", Note)
@@ -435,7 +426,7 @@ class Tagged:
     tags: list[str] = field(default_factory=lambda: ["new"])
 
 
-@rehearsed
+@on_virtual_time
 async def test_grpcurl_cannot_omit_a_field_whose_default_is_not_empty(shop):
     keep = shop.step("keep", Tagged)
     saga = Saga("tagged", input=Tagged, built_by=shop.service)
@@ -460,7 +451,7 @@ class Typed:
 """
 
 
-@rehearsed
+@on_virtual_time
 async def test_notebook_may_define_the_class_and_its_saga_again(shop, monkeypatch):
     monkeypatch.setitem(sys.modules, "built_notebook", notebook := ModuleType("built_notebook"))
     note = shop.step("note", Note)
@@ -473,7 +464,7 @@ async def test_notebook_may_define_the_class_and_its_saga_again(shop, monkeypatc
     assert shop.seen == [Note("ann"), Note("ann"), Note("ANN")]
 
 
-@rehearsed
+@on_virtual_time
 async def test_service_with_methods_and_a_barrier_builds_without_its_database(shop):
     service = Service(f"{shop.service.name}Desk", barrier=sessionmaker())  # A session without an engine fails.
 
@@ -540,7 +531,7 @@ class Limited:
             raise RuntimeError("over the limit")
 
 
-@rehearsed
+@on_virtual_time
 async def test_unexpected_exception_of_a_validator_stores_nothing_and_may_recur(shop, monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
     saga = Saga("limited", input=Limited, built_by=shop.service)

@@ -6,7 +6,7 @@ import pytest
 
 from amends import Rejected, RunningSaga, StepFailed, method
 from amends.testing import Rehearsal
-from tests.sdk.functions.shop import on_virtual_time
+from tests.support.virtual_time import on_virtual_time
 from vault.v1.vault_pb2 import ForgetResponse, StoreRequest, StoreResponse
 from vault.v1.vault_pb2_grpc import VaultServiceServicer
 

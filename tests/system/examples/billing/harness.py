@@ -5,20 +5,19 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from copy import copy
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
-from functools import wraps
-from inspect import signature
 from unittest.mock import patch
 
 import httpx
 
 from amends import CoordinatorUnavailableError
 from amends.outbox import Relay, RelayOptions
-from amends.testing import NoFault, Rehearsal, run
+from amends.testing import NoFault, Rehearsal
 from billing import app, dates, sagas
 from billing.accounts import CardUpdated, Period
 from billing.database import sessions
 from billing.fake_provider import FakeProvider
 from billing.testing import api_client, isolated
+from tests.support.virtual_time import on_virtual_time
 
 START = datetime(2104, 1, 31, 12, tzinfo=UTC)
 HOUR_S = 3_600
@@ -196,17 +195,11 @@ async def deployed(fault=None):
                 await billing.stop_relay()
 
 
-def rehearsed(body):
-    """Turn an async function into a test. Its first argument is a `Billing`, and pytest supplies the others."""
+def with_billing(test):
+    """Run an async test on virtual time, and pass it a new `Billing`."""
 
-    @wraps(body)
-    def test(**arguments):
-        async def main():
-            async with deployed() as billing:
-                await body(billing, **arguments)
+    async def main(**arguments):
+        async with deployed() as billing:
+            await test(billing, **arguments)
 
-        run(main, longest=LONGEST)
-
-    _, *parameters = signature(body).parameters.values()
-    test.__signature__ = signature(body).replace(parameters=parameters)
-    return test
+    return on_virtual_time(test, main, supplied_count=1, longest=LONGEST)

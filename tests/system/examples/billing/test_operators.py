@@ -7,7 +7,7 @@ from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN, RESOLUTION_HAPPENED
 from billing import accounts
 from billing.fake_provider import DECLINED_CARD
-from tests.system.examples.billing.harness import rehearsed
+from tests.system.examples.billing.harness import with_billing
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -23,7 +23,7 @@ async def retry_dead_letters(billing):
             await billing.rehearsal.retry(letter.dead_letter_id)
 
 
-@rehearsed
+@with_billing
 async def test_a_terminated_renewal_uses_the_new_card_after_a_retry(billing):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=1)
@@ -36,7 +36,7 @@ async def test_a_terminated_renewal_uses_the_new_card_after_a_retry(billing):
 
 
 @pytest.mark.parametrize("state", ["active", "cancelled"])
-@rehearsed
+@with_billing
 async def test_a_renewal_that_an_operator_has_ended_can_be_replaced_without_a_second_charge(billing, state):
     billing.failure = "a proxy answers 503"
     await billing.subscribe(plan="yearly")
@@ -57,7 +57,7 @@ async def test_a_renewal_that_an_operator_has_ended_can_be_replaced_without_a_se
     assert await billing.state() == (state, 12)
 
 
-@rehearsed
+@with_billing
 async def test_a_payout_that_is_terminated_after_its_transfer_is_sent_once(billing):
     await billing.subscribe()
     await billing.reach(hours=1)
@@ -75,7 +75,7 @@ async def test_a_payout_that_is_terminated_after_its_transfer_is_sent_once(billi
     assert await billing.running() == ["renewal-club-1"]
 
 
-@rehearsed
+@with_billing
 async def test_the_rerun_of_an_aborted_payout_sends_its_payments_once(billing):
     await billing.subscribe()
     await billing.reach(hours=1)

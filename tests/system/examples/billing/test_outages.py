@@ -10,7 +10,7 @@ from amends import AbortPendingError, Retry, RunningSaga
 from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN
 from billing.database import sessions
 from billing.fake_provider import DECLINED_CARD
-from tests.system.examples.billing.harness import FAILURES, rehearsed
+from tests.system.examples.billing.harness import FAILURES, with_billing
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -29,7 +29,7 @@ async def recover(billing, **since_start):
     await billing.reach(**since_start, minutes=90)
 
 
-@rehearsed
+@with_billing
 async def test_the_last_retry_uses_a_card_that_was_replaced_while_the_application_was_down(billing):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=7.5)
@@ -41,7 +41,7 @@ async def test_the_last_retry_uses_a_card_that_was_replaced_while_the_applicatio
     assert await billing.state() == ("active", 1)
 
 
-@rehearsed
+@with_billing
 async def test_a_card_whose_webhook_is_lost_stops_a_suspension_that_is_already_recorded(billing):
     billing.before["suspend"] = lambda: shield(billing.crash(days=40))
     await billing.subscribe(card=DECLINED_CARD)
@@ -52,7 +52,7 @@ async def test_a_card_whose_webhook_is_lost_stops_a_suspension_that_is_already_r
 
 
 @pytest.mark.parametrize("last_day", [11.9, 14])
-@rehearsed
+@with_billing
 async def test_a_customer_has_three_days_to_replace_their_card_after_a_provider_outage(billing, last_day):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=9, minutes=1)
@@ -64,7 +64,7 @@ async def test_a_customer_has_three_days_to_replace_their_card_after_a_provider_
     assert await billing.state() == ("active", 1)
 
 
-@rehearsed
+@with_billing
 async def test_retries_stay_three_days_apart_after_nine_days_down(billing):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=1)
@@ -74,7 +74,7 @@ async def test_retries_stay_three_days_apart_after_nine_days_down(billing):
 
 
 @pytest.mark.parametrize("failure", ["unreachable", 503, "requests lost"])
-@rehearsed
+@with_billing
 async def test_a_plan_change_during_a_provider_outage_sets_the_price(billing, failure):
     fail_at(billing, "charge", failure)
     await billing.subscribe(plan="yearly")
@@ -85,7 +85,7 @@ async def test_a_plan_change_during_a_provider_outage_sets_the_price(billing, fa
 
 
 @pytest.mark.parametrize("failure", [503, "requests lost"])
-@rehearsed
+@with_billing
 async def test_a_cancellation_during_a_provider_outage_is_acknowledged_and_stops_the_charge(billing, failure):
     fail_at(billing, "charge", failure)
     await billing.subscribe()
@@ -97,7 +97,7 @@ async def test_a_cancellation_during_a_provider_outage_is_acknowledged_and_stops
 
 
 @pytest.mark.parametrize("failure", [503, 401])
-@rehearsed
+@with_billing
 async def test_a_provider_outage_of_two_days_shows_within_hours_and_needs_no_operator(billing, failure):
     fail_at(billing, "charge", failure)
     await billing.subscribe()
@@ -109,7 +109,7 @@ async def test_a_provider_outage_of_two_days_shows_within_hours_and_needs_no_ope
 
 
 @pytest.mark.parametrize("failure", ["requests lost", "replies lost"], ids=["rightly", "wrongly"])
-@rehearsed
+@with_billing
 async def test_a_renewal_goes_on_after_an_operator_says_that_its_charge_did_not_happen(billing, failure, monkeypatch):
     monkeypatch.setattr(RunningSaga, "try_call", partialmethod(RunningSaga.try_call, retry=Retry(maximum_attempts=1)))
     billing.failure = failure
@@ -125,7 +125,7 @@ async def test_a_renewal_goes_on_after_an_operator_says_that_its_charge_did_not_
 
 
 @pytest.mark.parametrize(("plan", "day", "days"), [("yearly", 365, [0, 405]), ("monthly", 28, [0, 68, 68])])
-@rehearsed
+@with_billing
 async def test_forty_days_down_lose_no_renewal(billing, plan, day, days):
     await billing.subscribe(plan=plan)
     await billing.reach(days=day)
@@ -137,7 +137,7 @@ async def test_forty_days_down_lose_no_renewal(billing, plan, day, days):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("failure", FAILURES)
-@rehearsed
+@with_billing
 async def test_forty_days_without_the_provider_lose_no_yearly_renewal(billing, failure):
     await billing.subscribe(plan="yearly")
     await billing.reach(days=1)
@@ -153,7 +153,7 @@ async def test_forty_days_without_the_provider_lose_no_yearly_renewal(billing, f
 
 
 @pytest.mark.parametrize("failure", ["replies lost", "requests late", "a proxy answers 503"])
-@rehearsed
+@with_billing
 async def test_an_unanswered_charge_counts_although_the_plan_changes(billing, failure):
     billing.failure = failure
     await billing.subscribe(plan="yearly")
@@ -164,7 +164,7 @@ async def test_an_unanswered_charge_counts_although_the_plan_changes(billing, fa
     assert await billing.state() == ("active", 12)
 
 
-@rehearsed
+@with_billing
 async def test_neither_a_charge_nor_a_payout_is_repeated_after_the_provider_has_forgotten_its_key(billing):
     await billing.subscribe("earlier")
     await billing.reach(hours=1)
@@ -181,7 +181,7 @@ async def test_neither_a_charge_nor_a_payout_is_repeated_after_the_provider_has_
     assert sorted(await billing.running()) == ["renewal-club-1", "renewal-earlier-1"]
 
 
-@rehearsed
+@with_billing
 async def test_an_abort_does_not_repeat_a_payout_that_was_executed_behind_a_503(billing):
     await billing.subscribe()
     await billing.reach(hours=1)
@@ -198,7 +198,7 @@ async def test_an_abort_does_not_repeat_a_payout_that_was_executed_behind_a_503(
 
 
 @pytest.mark.parametrize("step", ["claim_period", "extend"])
-@rehearsed
+@with_billing
 async def test_a_renewal_outlasts_a_broken_migration_without_an_operator(billing, step):
     async def rename(old, new):
         async with sessions.begin() as session:

@@ -7,12 +7,12 @@ import pytest
 from amends import PastPointOfNoReturnError
 from billing import app, sagas
 from billing.fake_provider import DECLINED_CARD
-from tests.system.examples.billing.harness import rehearsed
+from tests.system.examples.billing.harness import with_billing
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
-@rehearsed
+@with_billing
 async def test_thirteen_months_follow_the_calendar(billing):
     await billing.subscribe("monthly")
     await billing.subscribe("yearly", plan="yearly")
@@ -33,7 +33,7 @@ async def test_thirteen_months_follow_the_calendar(billing):
     assert billing.provider.balance_cents == 17 * 900 + 5 * 9_000
 
 
-@rehearsed
+@with_billing
 async def test_two_workers_pay_out_once_a_day(billing):
     for _ in range(2):
         billing.rehearsal.later(app.pay_out_daily(billing.rehearsal.client))
@@ -46,7 +46,7 @@ async def test_two_workers_pay_out_once_a_day(billing):
     assert sent == [("payout-2104-02-01", 900), ("payout-2104-02-03", 900)]
 
 
-@rehearsed
+@with_billing
 async def test_a_repeated_payout_leaves_new_payments_to_the_next(billing):
     for hour, saga_id in enumerate(["first", "first", "second"]):
         await billing.subscribe(f"club-{hour}")
@@ -56,7 +56,7 @@ async def test_a_repeated_payout_leaves_new_payments_to_the_next(billing):
     assert [transfer.cents for transfer in billing.provider.transfers] == [900, 1_800]
 
 
-@rehearsed
+@with_billing
 async def test_a_new_card_is_tried_at_once_and_moves_no_due_date(billing):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=4)
@@ -68,7 +68,7 @@ async def test_a_new_card_is_tried_at_once_and_moves_no_due_date(billing):
     assert await billing.state() == ("active", 2)
 
 
-@rehearsed
+@with_billing
 async def test_early_repeated_and_reordered_webhooks_spend_no_retry(billing):
     await billing.subscribe()
     await billing.reach(days=5)
@@ -84,7 +84,7 @@ async def test_early_repeated_and_reordered_webhooks_spend_no_retry(billing):
     assert await billing.state() == ("suspended", 1)
 
 
-@rehearsed
+@with_billing
 async def test_a_new_card_after_the_last_retry_prevents_the_suspension(billing):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=11)
@@ -94,7 +94,7 @@ async def test_a_new_card_after_the_last_retry_prevents_the_suspension(billing):
     assert await billing.state() == ("active", 1)
 
 
-@rehearsed
+@with_billing
 async def test_a_plan_change_does_not_postpone_a_suspension(billing):
     await billing.subscribe(card=DECLINED_CARD)
     await billing.reach(days=14)
@@ -103,7 +103,7 @@ async def test_a_plan_change_does_not_postpone_a_suspension(billing):
     assert await billing.state() == ("suspended", 0)
 
 
-@rehearsed
+@with_billing
 async def test_a_suspension_does_not_overwrite_a_cancellation(billing):
     billing.before["suspend"] = billing.cancel
     await billing.subscribe(card=DECLINED_CARD)
@@ -111,7 +111,7 @@ async def test_a_suspension_does_not_overwrite_a_cancellation(billing):
     assert await billing.state() == ("cancelled", 0)
 
 
-@rehearsed
+@with_billing
 async def test_endless_card_updates_end_in_a_suspension(billing):
     await billing.subscribe(card=DECLINED_CARD)
     for minute in range(1, sagas.DECLINES_PER_PERIOD + 2):
@@ -121,7 +121,7 @@ async def test_endless_card_updates_end_in_a_suspension(billing):
     assert await billing.state() == ("suspended", 0)
 
 
-@rehearsed
+@with_billing
 async def test_a_plan_change_during_a_charge_applies_to_the_next_period(billing):
     billing.connect_s = 4
     await billing.subscribe()
@@ -136,7 +136,7 @@ async def test_a_plan_change_during_a_charge_applies_to_the_next_period(billing)
 
 @pytest.mark.parametrize("card", ["valid", DECLINED_CARD])
 @pytest.mark.parametrize("moment", ["charging", "killed", "waiting"])
-@rehearsed
+@with_billing
 async def test_no_charge_begins_after_either_of_two_cancellations(billing, card, moment):
     async def cancel():
         assert await billing.cancel() == 204
@@ -157,7 +157,7 @@ async def test_no_charge_begins_after_either_of_two_cancellations(billing, card,
     assert await billing.state() == ("cancelled", len(billing.provider.paid))
 
 
-@rehearsed
+@with_billing
 async def test_a_cancellation_stops_a_renewal_that_is_still_in_the_outbox(billing):
     await billing.stop_relay()
     await billing.subscribe()
@@ -169,7 +169,7 @@ async def test_a_cancellation_stops_a_renewal_that_is_still_in_the_outbox(billin
 
 
 @pytest.mark.parametrize("month", [0, 1, 2], ids=["paid", "claimed", "future"])
-@rehearsed
+@with_billing
 async def test_a_second_saga_for_a_period_charges_nothing(billing, month):
     await billing.subscribe()
     await billing.reach(days=2)
@@ -179,7 +179,7 @@ async def test_a_second_saga_for_a_period_charges_nothing(billing, month):
     assert await billing.running() == ["renewal-club-3"]
 
 
-@rehearsed
+@with_billing
 async def test_an_abort_cannot_lose_a_renewal(billing):
     await billing.subscribe()
     await billing.reach(days=1)
@@ -189,7 +189,7 @@ async def test_an_abort_cannot_lose_a_renewal(billing):
     assert billing.attempt_days() == [0, 29]
 
 
-@rehearsed
+@with_billing
 async def test_a_renewal_that_is_aborted_before_its_claim_is_listed_and_can_be_replaced(billing):
     billing.before["amends_run"] = lambda: billing.rehearsal.client.abort("renewal-club-0", "a mistake")
     await billing.subscribe()
@@ -202,7 +202,7 @@ async def test_a_renewal_that_is_aborted_before_its_claim_is_listed_and_can_be_r
     assert billing.attempt_days() == [1, 29]
 
 
-@rehearsed
+@with_billing
 async def test_the_api_accepts_a_repeat_and_refuses_invalid_requests(billing):
     assert await billing.cancel() == 404
     assert await billing.subscribe(plan="weekly") == 422

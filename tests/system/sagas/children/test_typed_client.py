@@ -25,10 +25,11 @@ from amends import (
     is_one_of,
 )
 from amends._definition.saga import timeout_of
-from amends.testing import OperatorRequiredError, Rehearsal, run
+from amends.testing import OperatorRequiredError, Rehearsal
 from amends.v1 import dead_letter_notice_pb2
 from tests.support.client.rehearsed import Travel
 from tests.support.client.travel import Mail
+from tests.support.virtual_time import on_virtual_time
 from tests.system.sagas.children.depot import (
     MINUTE,
     OSLO,
@@ -51,17 +52,19 @@ pytestmark = pytest.mark.virtual_time
 DAY = timedelta(days=1)
 
 
-def rehearsed(test):
-    async def main():
+def with_depot(test):
+    """Run an async test on virtual time, and pass it a rehearsal and a new `Depot`."""
+
+    async def main(**arguments):
         depot = Depot()
         depot.mails = []
         async with Rehearsal({**depot.participants(), "others": [Travel(depot.mails), desk]}) as rehearsal:
-            await test(rehearsal, depot)
+            await test(rehearsal, depot, **arguments)
 
-    return lambda: run(main)
+    return on_virtual_time(test, main, supplied_count=2)
 
 
-@rehearsed
+@with_depot
 async def test_a_parent_reads_the_output_of_its_child(rehearsal, depot):
     parent = Saga("parent", input=Order, output=Shipped)
     first = parent.pivot("first", shipment(parent.input.first))
@@ -81,7 +84,7 @@ async def test_a_parent_reads_the_output_of_its_child(rehearsal, depot):
         await handle.child("skipped")
 
 
-@rehearsed
+@with_depot
 async def test_the_default_timeout_allows_for_children_that_run_in_rounds(rehearsal, depot):
     leg, parent = Saga("leg", input=Parcel), Saga("parent", input=Order)
     leg.sleep("travel", 50 * MINUTE)
@@ -93,7 +96,7 @@ async def test_the_default_timeout_allows_for_children_that_run_in_rounds(rehear
     assert saga.deadline_time.ToDatetime() - saga.create_time.ToDatetime() == timeout_of(parent) == 1_001 * 60 * MINUTE
 
 
-@rehearsed
+@with_depot
 async def test_a_read_only_step_cannot_have_a_child_that_writes(rehearsal, depot):
     """The parent could end compensated while the child's effects remain."""
     parent = Saga("parent", input=Parcel)
@@ -102,7 +105,7 @@ async def test_a_read_only_step_cannot_have_a_child_that_writes(rehearsal, depot
         await rehearsal.run(parent, OSLO)
 
 
-@rehearsed
+@with_depot
 async def test_a_saga_undoes_the_child_that_committed(rehearsal, depot):
     handle = await rehearsal.client.start(order, TWO_PARCELS, saga_id="o")
     first, second = await handle.child(ship, 0), await rehearsal.client.handle("order", "o").child("ship.1")
@@ -115,7 +118,7 @@ async def test_a_saga_undoes_the_child_that_committed(rehearsal, depot):
     assert depot.counts == {"booked Oslo": 0, "booked Rome": 0}
 
 
-@rehearsed
+@with_depot
 async def test_child_names_its_mistakes(rehearsal, depot):
     handle = await rehearsal.client.start(order, TWO_PARCELS)
     with pytest.raises(DefinitionError, match="pass an item's position"):
@@ -128,7 +131,7 @@ async def test_child_names_its_mistakes(rehearsal, depot):
         await handle.child(ship, 2, timeout=MINUTE)
 
 
-@rehearsed
+@with_depot
 async def test_a_detached_child_outlives_its_parent(rehearsal, depot):
     parent = Saga("parent", input=Parcel)
     parent.retriable("notice", notice.detached(parent.input))
@@ -138,7 +141,7 @@ async def test_a_detached_child_outlives_its_parent(rehearsal, depot):
     assert depot.counts == {"told Oslo": 1}
 
 
-@rehearsed
+@with_depot
 async def test_a_saga_undoes_an_undo_only_step_and_follows_a_rollback(rehearsal, depot):
     parent = Saga("parent", input=Parcel)
     parent.undo_only("earlier", parcel_return(Shipped("Rome", "t")))
@@ -155,7 +158,7 @@ def offline_booking(on_unknown=None):
     return parent
 
 
-@rehearsed
+@with_depot
 async def test_a_saga_does_not_undo_a_method_whose_outcome_is_unknown(rehearsal, depot):
     handle = await rehearsal.client.start(offline_booking(), Parcel("Offline"))
     with pytest.raises(WaitTimeoutError, match="OUTCOME_UNKNOWN"):
@@ -165,38 +168,39 @@ async def test_a_saga_does_not_undo_a_method_whose_outcome_is_unknown(rehearsal,
     assert not depot.counts
 
 
-@rehearsed
+@with_depot
 async def test_a_saga_undoes_an_unknown_outcome_if_the_step_asks_for_it(rehearsal, depot):
     end = await rehearsal.run(offline_booking(OnUnknown.COMPENSATE), Parcel("Offline"))
     assert (type(end), end.unproven, depot.counts) == (Compensated, True, {"booked Offline": -1})
 
 
-def test_a_parent_waits_for_the_operator_of_its_child_and_says_why(caplog):
-    @rehearsed
-    async def scenario(rehearsal, depot):
-        depot.is_frozen = True
-        handle = await rehearsal.client.start(order, Order(OSLO, [OSLO]), saga_id="o")
-        await (await handle.child(ship, 0)).signal(delivered, Delivery(accepted=False))
-        why = r"step 'ship\.0' waits: child saga o~ship\.0 needs an operator: dead letter o~ship\.0/book/compensation/1"
-        with pytest.raises(OperatorRequiredError, match=why):
-            await rehearsal.settled("o")
-        (letter,) = depot.letters.values()
-        with pytest.raises(WaitTimeoutError, match=why):
-            await handle.wait(MINUTE)
-        assert (letter.saga_id, letter.step, letter.direction) == ("o~ship.0", "book", "COMPENSATION")
-        assert (letter.reason, letter.error_reason, letter.definition_name) == ("REFUSED", "FROZEN", "shipment")
-        assert "the depot is frozen" in letter.message
-        depot.is_frozen = False
-        await rehearsal.retry(letter.dead_letter_id)
-        assert isinstance(await handle.wait(), Compensated)
-        assert len(depot.letters) == 1
+@with_depot
+async def test_a_parent_waits_for_the_operator_of_its_child_and_says_why(rehearsal, depot, caplog):
+    caplog.set_level(logging.WARNING, "amends.client")
+    depot.is_frozen = True
+    handle = await rehearsal.client.start(order, Order(OSLO, [OSLO]), saga_id="o")
+    await (await handle.child(ship, 0)).signal(delivered, Delivery(accepted=False))
 
-    with caplog.at_level(logging.WARNING, "amends.client"):
-        scenario()
+    why = r"step 'ship\.0' waits: child saga o~ship\.0 needs an operator: dead letter o~ship\.0/book/compensation/1"
+    with pytest.raises(OperatorRequiredError, match=why):
+        await rehearsal.settled("o")
+    (letter,) = depot.letters.values()
+    with pytest.raises(WaitTimeoutError, match=why):
+        await handle.wait(MINUTE)
+
+    assert (letter.saga_id, letter.step, letter.direction) == ("o~ship.0", "book", "COMPENSATION")
+    assert (letter.reason, letter.error_reason, letter.definition_name) == ("REFUSED", "FROZEN", "shipment")
+    assert "the depot is frozen" in letter.message
+
+    depot.is_frozen = False
+    await rehearsal.retry(letter.dead_letter_id)
+    assert isinstance(await handle.wait(), Compensated)
+    assert len(depot.letters) == 1
+
     assert "saga 'o' is blocked; step 'ship.0' waits" in caplog.text
 
 
-@rehearsed
+@with_depot
 async def test_a_grpc_method_is_a_handler(rehearsal, depot):
     saga = Saga("stuck", input=Parcel)
     saga.retriable("book", Depot.book(saga.input), retry=Retry(maximum_refusal_count=1))
@@ -231,14 +235,14 @@ async def send_notice(parcel: Parcel) -> None:
     notice(parcel)
 
 
-@rehearsed
+@with_depot
 async def test_a_step_that_calls_a_saga_is_told_that_nothing_started(rehearsal, depot):
     saga = Saga("mistaken", input=Parcel)
     saga.read_only("send", send_notice(saga.input))
     assert "calling saga:notice starts nothing" in (await rehearsal.run(saga, OSLO)).failure.message
 
 
-@rehearsed
+@with_depot
 async def test_any_request_class_is_filled_by_name(rehearsal, depot):
     tickets.clear()
     for handler in (take_message, take_ticket):
@@ -250,7 +254,7 @@ async def test_any_request_class_is_filled_by_name(rehearsal, depot):
     assert tickets == [("take_message", "NO_ROUTE"), Ticket("take_ticket", "NO_ROUTE")]
 
 
-@rehearsed
+@with_depot
 async def test_a_notice_may_have_empty_fields(rehearsal, depot):
     saga = Saga("late", input=Parcel)
     saga.pivot("book", Depot.book(saga.input))
@@ -262,7 +266,7 @@ async def test_a_notice_may_have_empty_fields(rehearsal, depot):
     assert letter == DeadLetterNotice("s", "", "TIMED_OUT", letter.message, letter.dead_letter_id, "late")
 
 
-@rehearsed
+@with_depot
 async def test_a_client_driven_saga_calls_its_handler(rehearsal, depot):
     depot.is_frozen = True
     client, options = rehearsal.client, {"idle_timeout": DAY, "saga_timeout": 366 * DAY, "create": True}
@@ -289,7 +293,7 @@ reminder.sleep("pause", reminder.input.pause)
 reminder.pivot("tell", Depot.tell(OSLO))
 
 
-@rehearsed
+@with_depot
 async def test_sleeps_read_their_times_from_the_input(rehearsal, depot):
     for due, pause, days in ((40 * DAY, 2 * DAY, 42), (-DAY, -DAY, 0)):
         began = rehearsal.now
@@ -299,7 +303,7 @@ async def test_sleeps_read_their_times_from_the_input(rehearsal, depot):
         await rehearsal.client.start(reminder, Reminder(datetime(2200, 1, 1, tzinfo=UTC), DAY))
 
 
-@rehearsed
+@with_depot
 async def test_a_fixed_sleep_may_last_most_of_a_year(rehearsal, depot):
     saga = Saga("renewal", input=Parcel, timeout=366 * DAY)
     saga.sleep("year", 365 * DAY)
@@ -315,7 +319,7 @@ async def subscribe(reminder: Reminder) -> Reminder:
     return reminder
 
 
-@rehearsed
+@with_depot
 async def test_a_sleep_from_data_postpones_the_default_timeout_after_the_pivot(rehearsal, depot):
     saga = Saga("subscription", input=Reminder)
     paid = saga.pivot("pay", subscribe(saga.input))
@@ -338,7 +342,7 @@ class Meeting:
     begin: OffsetDatetime
 
 
-@rehearsed
+@with_depot
 async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
     saga, began = Saga("meeting", input=Meeting, timeout=3 * DAY), rehearsal.now
     with pytest.raises(DefinitionError, match="of type str,"):
@@ -353,12 +357,10 @@ async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
 
 
 @pytest.mark.parametrize("year", [2030, 2100])
-def test_a_rehearsal_says_why_it_skipped_a_sleep(caplog, year):
-    @rehearsed
-    async def scenario(rehearsal, depot):
-        await rehearsal.run(reminder, Reminder(datetime(year, 1, 1, 0, 1, tzinfo=UTC), MINUTE))
+@with_depot
+async def test_a_rehearsal_says_why_it_skipped_a_sleep(rehearsal, depot, caplog, year):
+    await rehearsal.run(reminder, Reminder(datetime(year, 1, 1, 0, 1, tzinfo=UTC), MINUTE))
 
-    scenario()
     warnings = [each.getMessage() for each in caplog.records if each.name == "amends.testing"]
     assert len(warnings) == (year < 2100)
     for warning in warnings:

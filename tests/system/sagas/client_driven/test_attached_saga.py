@@ -10,7 +10,7 @@ import amends
 from amends import Committed, Compensated
 from amends.v1.saga_pb2 import Saga
 from tests.support.client.orders import Item, take
-from tests.support.client.rehearsed import raised, rehearsed
+from tests.support.client.rehearsed import raised, with_store
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -22,7 +22,7 @@ async def add(client, name, **options):
         return await saga.call(name, take, Item(name))
 
 
-@rehearsed
+@with_store
 async def test_clients_add_steps_at_once_and_any_of_them_commits(client, store):
     await asyncio.gather(*(add(client, name, create=True, **TIMEOUTS) for name in "abca"))
     async with client.attach("s") as first, client.attach("s") as second:
@@ -32,7 +32,7 @@ async def test_clients_add_steps_at_once_and_any_of_them_commits(client, store):
     assert sorted(store.log) == ["a", "b", "c"]
 
 
-@rehearsed
+@with_store
 async def test_leaving_the_block_decides_nothing(client, store):
     async def fail(saga):
         await saga.call("a", take, Item("a"))
@@ -49,7 +49,7 @@ async def test_leaving_the_block_decides_nothing(client, store):
     assert store.log == ["a", "undo a"]
 
 
-@rehearsed
+@with_store
 async def test_saga_stays_open_while_clients_attach_and_then_times_out(client, store):
     await add(client, "a", create=True, **TIMEOUTS)
     for stay_s in (0, 300, 0):
@@ -67,7 +67,7 @@ async def test_saga_stays_open_while_clients_attach_and_then_times_out(client, s
     assert store.log == ["a", "undo a"]
 
 
-@rehearsed
+@with_store
 async def test_commit_waits_for_no_client_but_keeps_no_open_step(client, store):
     store.on_take = lambda _: asyncio.sleep(3)
     slow = asyncio.create_task(add(client, "a", create=True, **TIMEOUTS))
@@ -85,7 +85,7 @@ async def test_commit_waits_for_no_client_but_keeps_no_open_step(client, store):
     assert store.log == ["a"]
 
 
-@rehearsed
+@with_store
 async def test_resume_fences_every_attached_client(client, store):
     async with client.attach("s", create=True, **TIMEOUTS) as saga, client.open("s", resume=True):
         for request in (saga.call("a", take, Item("a")), saga.commit(), saga.abort()):
@@ -96,7 +96,7 @@ async def test_resume_fences_every_attached_client(client, store):
     assert store.log == []
 
 
-@rehearsed
+@with_store
 async def test_outage_ends_a_call_after_the_unavailable_timeout(client, store):
     client._transport.timeouts = replace(client._transport.timeouts, unavailable_s=60)
     async with client.attach("s", create=True, idle_timeout=timedelta(days=7), timeout=timedelta(days=7)) as saga:
@@ -105,7 +105,7 @@ async def test_outage_ends_a_call_after_the_unavailable_timeout(client, store):
             await saga.call("a", take, Item("a"))
 
 
-@rehearsed
+@with_store
 async def test_mistakes_are_named_and_create_nothing(client, store):
     for message, options in {
         "SAGA_NOT_FOUND": {},

@@ -13,20 +13,20 @@ from amends.v1.saga_pb2 import Saga
 from amends_coordinator.engine.client_driven import ClientRunner
 from amends_coordinator.ports.engine import SagaBusyError
 from tests.support.client.orders import STEPS, Item, Receipt, drop, place_order, take
-from tests.support.client.rehearsed import raised, rehearsed
+from tests.support.client.rehearsed import raised, with_store
 from tests.support.client.travel import Charge, Mail, Refund
 from typed.v1 import typed_pb2 as travel
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 
-@rehearsed
+@with_store
 async def test_committed_saga_replays_without_calls(client, store):
     assert await place_order(client, store) == await place_order(client, store) == Receipt("order/ship/action")
     assert store.log == list(STEPS)
 
 
-@rehearsed
+@with_store
 async def test_exception_rolls_back_and_propagates(client, store):
     async def body(saga):
         await saga.on_compensated("sorry", Mail(email="ann", template=saga.failure.message))
@@ -44,7 +44,7 @@ async def test_exception_rolls_back_and_propagates(client, store):
     assert store.log == ["a", "d", "mail bank c", "refund b", "undo a", "mail ann KeyError"]
 
 
-@rehearsed
+@with_store
 async def test_rejection_and_reused_name_leave_the_saga_running(client, store):
     async with client.open() as saga:
         for _ in range(2):
@@ -58,7 +58,7 @@ async def test_rejection_and_reused_name_leave_the_saga_running(client, store):
     assert (saga.outcome, store.log) == (Committed(saga.saga_id, None), ["b"])
 
 
-@rehearsed
+@with_store
 async def test_calls_run_in_parallel(client, store):
     barrier = asyncio.Barrier(3)
     store.on_take = lambda _: barrier.wait()
@@ -67,7 +67,7 @@ async def test_calls_run_in_parallel(client, store):
     assert sorted(store.log) == ["a", "b", "c"]
 
 
-@rehearsed
+@with_store
 async def test_slow_code_slow_steps_and_restarts_roll_nothing_back(client, store):
     store.on_take = lambda _: asyncio.sleep(200)
     async with client.open(idle_timeout=timedelta(seconds=10)) as saga:
@@ -78,7 +78,7 @@ async def test_slow_code_slow_steps_and_restarts_roll_nothing_back(client, store
     assert store.log == ["a"]
 
 
-@rehearsed
+@with_store
 async def test_requests_are_retried_while_another_node_holds_the_saga(client, store):
     submit, is_busy = ClientRunner.submit, cycle([True, False])
 
@@ -92,7 +92,7 @@ async def test_requests_are_retried_while_another_node_holds_the_saga(client, st
     assert store.log == list(STEPS)
 
 
-@rehearsed
+@with_store
 async def test_abort_returns_the_outcome(client, store):
     async with client.open() as saga:
         await saga.call("a", take, Item("final-sale"))
@@ -103,7 +103,7 @@ async def test_abort_returns_the_outcome(client, store):
     assert [letter.step for letter in outcome.dead_letters] == ["a"]
 
 
-@rehearsed
+@with_store
 async def test_rollback_that_the_code_did_not_request_raises(client, store):
     async def aborted(saga):
         await client.abort(saga.saga_id)
@@ -122,7 +122,7 @@ async def test_rollback_that_the_code_did_not_request_raises(client, store):
     assert store.log == ["a", "undo a"]
 
 
-@rehearsed
+@with_store
 async def test_later_steps_read_the_pivot_and_outlive_the_wait(client, store):
     async def body(saga):
         ship = saga.defer("ship", take, Item("ship"))
@@ -134,7 +134,7 @@ async def test_later_steps_read_the_pivot_and_outlive_the_wait(client, store):
     assert store.log == ["ship", "mail ann s/ship/action"]
 
 
-@rehearsed
+@with_store
 async def test_replaced_driver_cannot_commit_or_abort(client, store):
     for error in (None, KeyError()):
 
@@ -153,7 +153,7 @@ async def test_replaced_driver_cannot_commit_or_abort(client, store):
     assert store.log == ["a", "a"]
 
 
-@rehearsed
+@with_store
 async def test_cancellation_aborts_without_waiting(client, store):
     store.on_take = lambda _: asyncio.sleep(3)
     with pytest.raises(TimeoutError):
@@ -163,7 +163,7 @@ async def test_cancellation_aborts_without_waiting(client, store):
     assert store.names("order") == ["apology"]
 
 
-@rehearsed
+@with_store
 async def test_unfinished_step_prevents_the_commit(client, store):
     async def body(saga):
         with pytest.raises(TimeoutError):
@@ -174,7 +174,7 @@ async def test_unfinished_step_prevents_the_commit(client, store):
     assert store.log == ["a", "undo a"]
 
 
-@rehearsed
+@with_store
 async def test_effect_is_cancelled_at_its_timeout_and_undone_by_key(client, store):
     async def body(saga):
         undo = drop(Receipt(saga.action_key))
@@ -187,7 +187,7 @@ async def test_effect_is_cancelled_at_its_timeout_and_undone_by_key(client, stor
     assert store.log == ["e", "undo e"]
 
 
-@rehearsed
+@with_store
 async def test_effect_is_reported_after_an_abort_or_exception(client, store):
     async def body(saga):
         async with saga.effect("e", undo=drop) as effect:
@@ -201,7 +201,7 @@ async def test_effect_is_reported_after_an_abort_or_exception(client, store):
     assert store.log == ["e", "undo e"] * 2
 
 
-@rehearsed
+@with_store
 async def test_effect_without_an_outcome_needs_an_operator(client, store):
     async def body(saga):
         async with saga.effect("e", undo=drop):
@@ -212,7 +212,7 @@ async def test_effect_without_an_outcome_needs_an_operator(client, store):
     assert "an operator must resolve: e ACTION (OUTCOME_UNKNOWN)" in error.__notes__[0]
 
 
-@rehearsed
+@with_store
 async def test_mistakes_are_named_and_record_nothing(client, store):
     async with client.open() as saga:
         for message, mistake in {
@@ -232,7 +232,7 @@ async def test_mistakes_are_named_and_record_nothing(client, store):
     assert (await client.get(saga.saga_id)).step_count == 0
 
 
-@rehearsed
+@with_store
 async def test_start_by_name(client, store):
     with pytest.raises(amends.DefinitionNotFoundError):
         await client.start("one", Item("a"))

@@ -12,7 +12,7 @@ from amends._client.effect import Effects
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_pb2 import DeadLetter, Saga
 from tests.support.client.orders import Item, Receipt, drop, take
-from tests.support.client.rehearsed import delayed, raised, rehearsed
+from tests.support.client.rehearsed import delayed, raised, with_store
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -24,7 +24,7 @@ async def first_run(client, *names):
         saga.detach()
 
 
-@rehearsed
+@with_store
 async def test_rerun_rolls_back_and_names_steps_that_it_never_requested(client, store):
     await first_run(client, "tea", "cup")
     with pytest.raises(SagaCompensated, match="these steps: tea, cup"):
@@ -33,7 +33,7 @@ async def test_rerun_rolls_back_and_names_steps_that_it_never_requested(client, 
     assert (type(saga.outcome), store.names("s")) == (Compensated, [])
 
 
-@rehearsed
+@with_store
 async def test_rerun_does_not_reach_its_pivot_with_an_unclaimed_effect(client, store):
     async with client.open("s") as saga:
         async with saga.effect("wrap", undo=drop) as effect:
@@ -45,7 +45,7 @@ async def test_rerun_does_not_reach_its_pivot_with_an_unclaimed_effect(client, s
     assert store.log == ["wrap", "undo wrap"]
 
 
-@rehearsed
+@with_store
 async def test_refused_request_claims_nothing(client, store):
     await first_run(client, "drink")
     async with client.open("s", resume="rerun") as saga:
@@ -55,7 +55,7 @@ async def test_refused_request_claims_nothing(client, store):
             await saga.commit()
 
 
-@rehearsed
+@with_store
 async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, store):
     async with client.open("s") as saga:
         await saga.on_compensated("sorry", take, Item("sorry"))
@@ -76,24 +76,23 @@ async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, st
         client.open("s", resume="re-run")
 
 
-def test_plain_resume_with_an_unclaimed_step_commits_as_unproven(caplog):
-    @rehearsed
-    async def scenario(client, store):
-        await first_run(client, "tea", "cup", "lid")
-        for resume in (True, "rerun"):  # the rerun finds the saga committed
-            caplog.clear()
-            async with client.open("s", resume=resume) as saga:
-                await saga.call("pot", take, Item("pot"))
-                saga.keep("lid")
-            (record,) = [each for each in caplog.records if each.name == "amends.client"]
-            assert "never requested or awaited: tea, cup;" in record.getMessage()
-            assert (saga.outcome.unproven, (await client.get("s")).unproven) == (True, True)
-        assert store.names("s") == ["cup", "lid", "pot", "tea"]
+@with_store
+async def test_plain_resume_with_an_unclaimed_step_commits_as_unproven(client, store, caplog):
+    await first_run(client, "tea", "cup", "lid")
 
-    scenario()
+    for resume in (True, "rerun"):  # the rerun finds the saga committed
+        caplog.clear()
+        async with client.open("s", resume=resume) as saga:
+            await saga.call("pot", take, Item("pot"))
+            saga.keep("lid")
+        (record,) = [each for each in caplog.records if each.name == "amends.client"]
+        assert "never requested or awaited: tea, cup;" in record.getMessage()
+        assert (saga.outcome.unproven, (await client.get("s")).unproven) == (True, True)
+
+    assert store.names("s") == ["cup", "lid", "pot", "tea"]
 
 
-@rehearsed
+@with_store
 async def test_rerun_does_not_commit_a_cancelled_call_beside_its_fallback(client, store):
     store.on_take = lambda _: asyncio.sleep(3)
     async with client.open("s", resume="rerun") as saga:
@@ -105,7 +104,7 @@ async def test_rerun_does_not_commit_a_cancelled_call_beside_its_fallback(client
     assert store.names("s") == []
 
 
-@rehearsed
+@with_store
 async def test_commit_cannot_overtake_a_call_of_another_task(client, store):
     with delayed(pb.ExecuteStepRequest, before_s=1), pytest.raises(amends.StepsOpenError, match="outcome: tea"):
         async with client.open("s") as saga:
@@ -114,7 +113,7 @@ async def test_commit_cannot_overtake_a_call_of_another_task(client, store):
     assert (type(saga.outcome), type(forgotten.exception())) == (Compensated, amends.SagaNotRunningError)
 
 
-@rehearsed
+@with_store
 async def test_exit_repeats_an_interrupted_commit_with_its_steps(client, store):
     with delayed(pb.CommitSagaRequest, before_s=2):
         async with client.open("s") as saga:
@@ -123,7 +122,7 @@ async def test_exit_repeats_an_interrupted_commit_with_its_steps(client, store):
     assert (saga.outcome, store.log) == (Committed("s", None), ["ship"])
 
 
-@rehearsed
+@with_store
 async def test_exit_repeats_an_interrupted_abort(client, store):
     with delayed(pb.AbortSagaRequest, before_s=2):
         async with client.open("s") as saga:
@@ -167,7 +166,7 @@ class Jobs:
             saga.detach()
 
 
-@rehearsed
+@with_store
 async def test_rejection_of_a_repeated_effect_does_not_erase_the_first_attempt(client, store):
     """S4."""
     jobs, fallbacks = Jobs(store, by_key=True), []
@@ -184,7 +183,7 @@ async def test_rejection_of_a_repeated_effect_does_not_erase_the_first_attempt(c
     assert (store.log, fallbacks) == (["job", "undo job"], [])
 
 
-@rehearsed
+@with_store
 async def test_repeated_effect_with_a_key_commits_and_has_its_whole_timeout(client, store):
     jobs = Jobs(store, by_key=True)
     await jobs.die_after_posting(client)
@@ -193,7 +192,7 @@ async def test_repeated_effect_with_a_key_commits_and_has_its_whole_timeout(clie
     assert store.names("s") == ["job"]
 
 
-@rehearsed
+@with_store
 async def test_effect_without_a_key_is_not_repeated(client, store):
     """S2."""
     jobs = Jobs(store, by_key=False)
@@ -208,27 +207,24 @@ async def test_effect_without_a_key_is_not_repeated(client, store):
 @pytest.mark.parametrize("first_s", [2, 4, 30])
 @pytest.mark.parametrize("first_refused", [False, True])
 @pytest.mark.parametrize("second_refused", [False, True])
-def test_overlapping_runs_leave_one_job_or_none(by_key, first_s, first_refused, second_refused):
+@with_store
+async def test_overlapping_runs_leave_one_job_or_none(client, store, by_key, first_s, first_refused, second_refused):
     """S2 to S5: the second run begins after 1 s and takes 2 s, while the first is still in its block."""
+    jobs = Jobs(store, by_key=by_key)
+    first = asyncio.create_task(jobs.run(client, takes_s=first_s, refused=first_refused))
+    await asyncio.sleep(1)
+    second = jobs.run(client, takes_s=2, refused=second_refused)
+    told = await asyncio.gather(first, second, return_exceptions=True)
+    await asyncio.sleep(100)
 
-    @rehearsed
-    async def scenario(client, store):
-        jobs = Jobs(store, by_key=by_key)
-        first = asyncio.create_task(jobs.run(client, takes_s=first_s, refused=first_refused))
-        await asyncio.sleep(1)
-        second = jobs.run(client, takes_s=2, refused=second_refused)
-        told = await asyncio.gather(first, second, return_exceptions=True)
-        await asyncio.sleep(100)
-        saga, commits = await client.get("s"), by_key and not second_refused
-        assert saga.state == (Saga.STATE_COMMITTED if commits else Saga.STATE_COMPENSATED)
-        assert (store.names("s"), saga.attention_required) == (["job"] * commits, False)
-        assert (told[1] == Committed("s", None)) == commits
-        assert not by_key or first_s == 30 or not isinstance(told[0], StepRejected)
-
-    scenario()
+    saga, commits = await client.get("s"), by_key and not second_refused
+    assert saga.state == (Saga.STATE_COMMITTED if commits else Saga.STATE_COMPENSATED)
+    assert (store.names("s"), saga.attention_required) == (["job"] * commits, False)
+    assert (told[1] == Committed("s", None)) == commits
+    assert not by_key or first_s == 30 or not isinstance(told[0], StepRejected)
 
 
-@rehearsed
+@with_store
 async def test_tasks_with_one_effect_name_perform_it_once(client, store):
     jobs = Jobs(store, by_key=False)
     async with client.open("s") as saga:
@@ -237,64 +233,58 @@ async def test_tasks_with_one_effect_name_perform_it_once(client, store):
 
 
 @pytest.mark.parametrize("refused", [False, True])
-def test_block_that_contradicts_its_recorded_outcome_rolls_back(refused):
+@with_store
+async def test_block_that_contradicts_its_recorded_outcome_rolls_back(client, store, refused):
     """S3."""
+    jobs = Jobs(store, by_key=False)
 
-    @rehearsed
-    async def scenario(client, store):
-        jobs = Jobs(store, by_key=False)
+    async def body(saga):
+        await jobs.wrap(saga)
+        with suppress(StepRejected):
+            async with jobs.effect(saga) as effect:
+                effect.reject("429") if refused else effect.done(jobs.post(effect))
 
-        async def body(saga):
-            await jobs.wrap(saga)
-            with suppress(StepRejected):
-                async with jobs.effect(saga) as effect:
-                    effect.reject("429") if refused else effect.done(jobs.post(effect))
-
-        assert (await raised(client.open("s"), body)).end.reason == ("ABORTED" if refused else "LATE_REPORT")
-        assert [letter.reason for letter in (await client.get("s")).dead_letters] == [DeadLetter.REASON_LATE_REPORT]
-        assert "s/wrap/action/1" not in store.effects
-
-    scenario()
+    assert (await raised(client.open("s"), body)).end.reason == ("ABORTED" if refused else "LATE_REPORT")
+    assert [letter.reason for letter in (await client.get("s")).dead_letters] == [DeadLetter.REASON_LATE_REPORT]
+    assert "s/wrap/action/1" not in store.effects
 
 
 @pytest.mark.parametrize("latency_s", [0.4, 3])
 @pytest.mark.parametrize("moment", [0.5, 1.5, 2.5, 3.5])
 @pytest.mark.parametrize("caught", [False, True])
-def test_cancellation_around_a_block_needs_no_operator(latency_s, moment, caught):
+@with_store
+async def test_cancellation_around_a_block_needs_no_operator(client, store, latency_s, moment, caught):
     """The task is cancelled during each leg of the announcement and of the report."""
+    jobs, requests = Jobs(store, by_key=False), (pb.AnnounceStepRequest, pb.ReportStepRequest)
 
-    @rehearsed
-    async def scenario(client, store):
-        jobs, requests = Jobs(store, by_key=False), (pb.AnnounceStepRequest, pb.ReportStepRequest)
-        with delayed(requests, before_s=latency_s, after_s=latency_s), suppress(TimeoutError):
-            async with client.open("s") as saga:
-                with suppress(TimeoutError if caught else ()):
-                    await asyncio.wait_for(jobs.wrap(saga), moment * latency_s)
-                await asyncio.sleep(20)
-        await asyncio.sleep(100)
-        saga = await client.get("s")
-        assert saga.state == (Saga.STATE_COMMITTED if caught else Saga.STATE_COMPENSATED)
-        assert (saga.dead_letters, saga.unproven) == ([], False)
-        assert store.names("s") == ["job"] * (caught and moment > 2)
+    with delayed(requests, before_s=latency_s, after_s=latency_s), suppress(TimeoutError):
+        async with client.open("s") as saga:
+            with suppress(TimeoutError if caught else ()):
+                await asyncio.wait_for(jobs.wrap(saga), moment * latency_s)
+            await asyncio.sleep(20)
+    await asyncio.sleep(100)
 
-    scenario()
+    saga = await client.get("s")
+    assert saga.state == (Saga.STATE_COMMITTED if caught else Saga.STATE_COMPENSATED)
+    assert (saga.dead_letters, saga.unproven) == ([], False)
+    assert store.names("s") == ["job"] * (caught and moment > 2)
 
 
-@rehearsed
+@with_store
 async def test_announcement_whose_response_is_lost_in_a_rollback_is_withdrawn(client, store):
     with delayed(pb.AnnounceStepRequest, lost=lambda: client.abort("s")), pytest.raises(SagaCompensated) as error:
         await Jobs(store, by_key=False).run(client)
     assert (error.value.end.reason, store.log) == ("ABORTED", [])
 
 
-@rehearsed
+@with_store
 async def test_retried_announcement_is_no_second_attempt(client, store):
     """S12."""
     with delayed(pb.AnnounceStepRequest, lost=lambda: asyncio.sleep(0)):
         assert await Jobs(store, by_key=False).run(client) == Committed("s", None)
 
 
-@rehearsed
+@with_store
 async def test_refused_announcement_does_not_withdraw_an_earlier_attempt(client, store):
     """S4."""
     jobs = Jobs(store, by_key=False)

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 from google.protobuf.any_pb2 import Any
 
-from amends.testing import Rehearsal, run
+from amends.testing import Rehearsal
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import Binding, Call, Step, StepField
 from amends.v1.saga_pb2 import RESOLUTION_HAPPENED, RESOLUTION_UNDONE_BY_HAND, DeadLetter, Intent, Saga
@@ -18,21 +18,23 @@ from scenario.v1.scenario_pb2 import DoFindableRequest, DoRequest, DoResponse, F
 from tests.support.api.client_driven import DO, UNDO, NamedSteps, RawClient, call, commit_step, packed
 from tests.support.api.refusals import refused
 from tests.support.scenarios.sagas import steps as declared
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 
 PATIENT = Step(action=Call(timeout=timedelta(minutes=10)))
 
 
-def rehearsed(scenario):
-    """Run a scenario with a rehearsal, the participant, and the client of an open saga with a 60 s idle timeout."""
+def with_open_saga(test):
+    """Pass an async test a rehearsal, the participant, and the client of an open saga with a 60 s idle timeout."""
 
-    async def main():
+    async def main(**arguments):
         steps = NamedSteps()
         async with Rehearsal({"steps": [steps]}) as rehearsal:
-            await scenario(rehearsal, steps, await RawClient(rehearsal.channel).open(request_id="first"))
+            client = await RawClient(rehearsal.channel).open(request_id="first")
+            await test(rehearsal, steps, client, **arguments)
 
-    return lambda: run(main)
+    return on_virtual_time(test, main, supplied_count=3)
 
 
 def unavailable(_):
@@ -43,7 +45,7 @@ async def reason(request):
     return (await refused(request)).reason
 
 
-@rehearsed
+@with_open_saga
 async def test_client_continues_after_a_rejection(rehearsal, steps, client):
     """S3."""
     rejection = (await client.execute("rejected")).rejection
@@ -61,7 +63,7 @@ async def test_client_continues_after_a_rejection(rehearsal, steps, client):
     assert await reason(client.abort()) == "PAST_POINT_OF_NO_RETURN"
 
 
-@rehearsed
+@with_open_saga
 async def test_abort_compensates_newest_first_then_runs_the_apology(rehearsal, steps, client):
     why = Step(action=call("", bindings=[Binding(target="name", failure="FAILURE_FIELD_MESSAGE")]))
     await client.execute("sorry", on_compensated=True, options=why)
@@ -82,7 +84,7 @@ async def test_abort_compensates_newest_first_then_runs_the_apology(rehearsal, s
     assert steps.undo_targets == ["same", "same", "same", "other", "same"]
 
 
-@rehearsed
+@with_open_saga
 async def test_repeated_step_waits_for_the_call_in_flight(rehearsal, steps, client):
     first, second = await asyncio.gather(client.execute("a", 1), client.execute("a", 1))
     assert first == second
@@ -92,7 +94,7 @@ async def test_repeated_step_waits_for_the_call_in_flight(rehearsal, steps, clie
         assert await reason(other) == "STEP_NAME_IN_USE"
 
 
-@rehearsed
+@with_open_saga
 async def test_unknown_outcome_is_looked_up_or_rolls_back(rehearsal, steps, client):
     found = await client.execute("a", method=f"{DO}Findable", request=packed(DoFindableRequest(name="a")))
     assert found.intent.response == packed(FindResponse(effect_id="found", name="a"))
@@ -102,7 +104,7 @@ async def test_unknown_outcome_is_looked_up_or_rolls_back(rehearsal, steps, clie
     assert steps.log == ["undo ", "undo found"]
 
 
-@rehearsed
+@with_open_saga
 async def test_step_can_abort_the_saga(rehearsal, steps, client):
     response = await client.execute("aborting")
     assert (response.intent.state, response.saga_failure.message) == (Intent.STATE_SUCCEEDED, "fraud")
@@ -110,7 +112,7 @@ async def test_step_can_abort_the_saga(rehearsal, steps, client):
     assert steps.log == ["do aborting", "undo id-aborting"]
 
 
-@rehearsed
+@with_open_saga
 async def test_commit_is_refused_while_steps_are_open(rehearsal, steps, client):
     await client.execute("a", 1, wait_timeout=timedelta(0))
     assert await reason(client.commit()) == "STEPS_OPEN"
@@ -121,7 +123,7 @@ async def test_commit_is_refused_while_steps_are_open(rehearsal, steps, client):
     assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
-@rehearsed
+@with_open_saga
 async def test_commit_steps_run_without_the_client_across_a_crash(rehearsal, steps, client):
     """S6."""
     await client.execute("sorry", on_compensated=True)
@@ -136,7 +138,7 @@ async def test_commit_steps_run_without_the_client_across_a_crash(rehearsal, ste
     assert steps.log == ["do ship", "do id-ship"]
 
 
-@rehearsed
+@with_open_saga
 async def test_rejected_pivot_rolls_back(rehearsal, steps, client):
     await client.execute("a")
     saga = await client.commit(commit_step("rejected", "PIVOT"), commit_step("notify", "RETRIABLE"))
@@ -144,7 +146,7 @@ async def test_rejected_pivot_rolls_back(rehearsal, steps, client):
     assert steps.log == ["do a", "undo id-a"]
 
 
-@rehearsed
+@with_open_saga
 async def test_resume_replaces_the_driver(rehearsal, steps, client):
     recorded = await client.execute("a")
     await client.announce("hotel")
@@ -162,7 +164,7 @@ async def test_resume_replaces_the_driver(rehearsal, steps, client):
     assert steps.log == ["do a"]
 
 
-@rehearsed
+@with_open_saga
 async def test_only_silence_counts_as_idle(rehearsal, steps, client):
     await client.execute("a", 200, options=PATIENT, wait_timeout=timedelta(0))
     await asyncio.sleep(200)
@@ -176,7 +178,7 @@ async def test_only_silence_counts_as_idle(rehearsal, steps, client):
     assert steps.log == ["do a", "undo id-a"]
 
 
-@rehearsed
+@with_open_saga
 async def test_restart_keeps_the_saga_and_its_effect_open(rehearsal, steps, client):
     """S12."""
     await client.announce("hotel", effect_timeout=timedelta(seconds=1000))
@@ -187,7 +189,7 @@ async def test_restart_keeps_the_saga_and_its_effect_open(rehearsal, steps, clie
     assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
-@rehearsed
+@with_open_saga
 async def test_effect_that_expires_during_a_restart_can_still_be_reported(rehearsal, steps, client):
     """S12: the client finished in time, and only the coordinator was missing."""
     await client.announce("hotel", effect_timeout=timedelta(seconds=2))
@@ -197,7 +199,7 @@ async def test_effect_that_expires_during_a_restart_can_still_be_reported(rehear
     assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
-@rehearsed
+@with_open_saga
 async def test_unreported_effect_is_given_up_soon_after_a_restart(rehearsal, steps, client):
     """L1."""
     await client.announce("hotel", effect_timeout=timedelta(seconds=2))
@@ -206,37 +208,33 @@ async def test_unreported_effect_is_given_up_soon_after_a_restart(rehearsal, ste
     assert (await client.get()).failure.reason == "OUTCOME_UNKNOWN"
 
 
-def test_effect_that_expires_during_a_ledger_outage_can_still_be_reported(monkeypatch):
+@with_open_saga
+async def test_effect_that_expires_during_a_ledger_outage_can_still_be_reported(rehearsal, steps, client, monkeypatch):
     """S12."""
-
-    async def scenario(rehearsal, steps, client):
-        await client.announce("hotel", effect_timeout=timedelta(seconds=2))
-        with monkeypatch.context() as patch:
-            patch.setattr(MemoryAccess, "_opened", unavailable)
-            await asyncio.sleep(20)
-        await asyncio.sleep(3)
-        await client.report("hotel", "booking")
-        assert (await client.commit()).state == Saga.STATE_COMMITTED
-
-    rehearsed(scenario)()
-
-
-def test_ledger_outage_restarts_the_idle_timeout(monkeypatch):
-    """S12."""
-
-    async def scenario(rehearsal, steps, client):
+    await client.announce("hotel", effect_timeout=timedelta(seconds=2))
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryAccess, "_opened", unavailable)
         await asyncio.sleep(20)
-        with monkeypatch.context() as patch:
-            patch.setattr(MemoryAccess, "_opened", unavailable)
-            await asyncio.sleep(100)
-        await asyncio.sleep(55)
-        assert (await client.get()).state == Saga.STATE_RUNNING
-        assert (await rehearsal.settled("s")).failure.reason == "IDLE_TIMEOUT"
 
-    rehearsed(scenario)()
+    await asyncio.sleep(3)
+    await client.report("hotel", "booking")
+    assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
-@rehearsed
+@with_open_saga
+async def test_ledger_outage_restarts_the_idle_timeout(rehearsal, steps, client, monkeypatch):
+    """S12."""
+    await asyncio.sleep(20)
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryAccess, "_opened", unavailable)
+        await asyncio.sleep(100)
+
+    await asyncio.sleep(55)
+    assert (await client.get()).state == Saga.STATE_RUNNING
+    assert (await rehearsal.settled("s")).failure.reason == "IDLE_TIMEOUT"
+
+
+@with_open_saga
 async def test_rollback_waits_for_the_report(rehearsal, steps, client):
     """S5."""
     await client.execute("a")
@@ -249,7 +247,7 @@ async def test_rollback_waits_for_the_report(rehearsal, steps, client):
     assert steps.log == ["do a", "undo booking", "undo id-a"]
 
 
-@rehearsed
+@with_open_saga
 async def test_report_closes_the_dead_letter_of_a_parked_effect(rehearsal, steps, client):
     await client.announce("hotel")
     (letter,) = (await rehearsal.settled("s")).dead_letters
@@ -260,7 +258,7 @@ async def test_report_closes_the_dead_letter_of_a_parked_effect(rehearsal, steps
     assert steps.log == ["undo booking"]
 
 
-@rehearsed
+@with_open_saga
 async def test_operator_supplies_the_undo_request_of_a_parked_effect(rehearsal, steps, client):
     await client.announce("hotel")
     await client.report("hotel", outcome_unknown=True)
@@ -271,7 +269,7 @@ async def test_operator_supplies_the_undo_request_of_a_parked_effect(rehearsal, 
     assert steps.log == ["undo booking"]
 
 
-@rehearsed
+@with_open_saga
 async def test_late_report_opens_one_dead_letter(rehearsal, steps, client):
     """S8."""
     await client.announce("hotel", by_key=True)
@@ -286,7 +284,7 @@ async def test_late_report_opens_one_dead_letter(rehearsal, steps, client):
     assert steps.log == ["undo hotel"]
 
 
-@rehearsed
+@with_open_saga
 async def test_contradicting_reports_open_dead_letters(rehearsal, steps, client):
     await client.announce("hotel")
     for effect_id in ("first", "first", "second", ""):
@@ -296,7 +294,7 @@ async def test_contradicting_reports_open_dead_letters(rehearsal, steps, client)
     assert (saga.state, saga.failure.reason, steps.log) == (Saga.STATE_COMPENSATED, "LATE_REPORT", ["undo first"])
 
 
-@rehearsed
+@with_open_saga
 async def test_saga_commits_once_an_operator_has_checked_a_contradiction(rehearsal, steps, client):
     await client.announce("hotel")
     for effect_id in ("first", "second"):
@@ -305,7 +303,7 @@ async def test_saga_commits_once_an_operator_has_checked_a_contradiction(rehears
     assert (await client.commit()).state == Saga.STATE_COMMITTED
 
 
-@rehearsed
+@with_open_saga
 async def test_timeout_and_failure_policy_apply(rehearsal, steps, client):
     for policy, owed in (("HALT", 2), ("CONTINUE", 1)):
         other = RawClient(rehearsal.channel, policy)
@@ -318,7 +316,7 @@ async def test_timeout_and_failure_policy_apply(rehearsal, steps, client):
         assert (saga.failure.reason, saga.compensations_owed) == ("TIMED_OUT", owed)
 
 
-@rehearsed
+@with_open_saga
 async def test_invalid_requests_name_their_field_and_change_nothing(rehearsal, steps, client):
     await client.execute("a")
     await client.announce("hotel")
@@ -352,7 +350,7 @@ async def test_invalid_requests_name_their_field_and_change_nothing(rehearsal, s
     assert await client.get() == before
 
 
-@rehearsed
+@with_open_saga
 async def test_declared_and_client_driven_sagas_do_not_mix(rehearsal, steps, client):
     """S9."""
     await rehearsal.run(declared("a"), ScenarioInput(), saga_id="declared")
@@ -365,7 +363,7 @@ async def test_declared_and_client_driven_sagas_do_not_mix(rehearsal, steps, cli
     assert len((await client.stub.ListSagaDefinitions(pb.ListSagaDefinitionsRequest())).definitions) == 1
 
 
-@rehearsed
+@with_open_saga
 async def test_invalid_bindings_are_refused_in_every_request(rehearsal, steps, client):
     for binding in (
         Binding.FromString(b"\x42\x00"),

@@ -53,11 +53,11 @@ def steps():
 
 
 def rehearse(main, *services):
-    async def rehearsed():
+    async def scenario():
         async with Rehearsal({"steps": list(services)}) as rehearsal:
             await main(await streaming(rehearsal.client), rehearsal)
 
-    run(rehearsed)
+    run(scenario)
 
 
 def do(saga, name, seconds=0, **options):

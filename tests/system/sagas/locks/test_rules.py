@@ -9,8 +9,9 @@ from uuid import UUID
 import pytest
 
 from amends import AmendsError, Committed, Compensated, CompensationFailed, DefinitionError, Saga, Service
-from amends.testing import Rehearsal, run
+from amends.testing import Rehearsal
 from amends.v1 import saga_pb2
+from tests.support.virtual_time import on_virtual_time
 from tests.system.sagas.locks.desk import (
     Go,
     Job,
@@ -56,20 +57,18 @@ async def book(booking: Booking) -> None:
     pass
 
 
-def rehearse(test):
-    async def main():
+def with_desk(test):
+    """Run an async test on virtual time, and pass it a client and a rehearsal of the desk."""
+
+    async def main(**arguments):
         began.clear()
         async with Rehearsal({"desk": [desk, hotel]}) as rehearsal:
-            await test(rehearsal.client, rehearsal)
+            await test(rehearsal.client, rehearsal, **arguments)
 
-    run(main)
-
-
-def rehearsed(test):
-    return lambda: rehearse(test)
+    return on_virtual_time(test, main, supplied_count=2)
 
 
-@rehearsed
+@with_desk
 async def test_sagas_run_in_the_order_of_their_starts(client, rehearsal):
     holder = await start_holder(client, "a")
     names = ["z", "y", "x", "w"]
@@ -81,7 +80,7 @@ async def test_sagas_run_in_the_order_of_their_starts(client, rehearsal):
     assert began == ["holder", *names]
 
 
-@rehearsed
+@with_desk
 async def test_a_waiter_names_the_lock_and_its_holder(client, rehearsal):
     await start_holder(client, "a")
     await client.start(quick, Job("second", ["b", "a"]), saga_id="second")
@@ -96,7 +95,7 @@ async def test_a_waiter_names_the_lock_and_its_holder(client, rehearsal):
     )
 
 
-@rehearsed
+@with_desk
 async def test_a_zero_timeout_rolls_back_at_once_and_only_behind_another_saga(client, rehearsal):
     holder = await start_holder(client, "a")
     before = rehearsal.now
@@ -110,7 +109,7 @@ async def test_a_zero_timeout_rolls_back_at_once_and_only_behind_another_saga(cl
     assert "second" not in began
 
 
-@rehearsed
+@with_desk
 async def test_a_timed_out_waiter_names_the_holder_of_that_time(client, rehearsal):
     holder = await start_holder(client, "a")
     await client.start(gated, Job("second", ["a"]), saga_id="second")
@@ -122,7 +121,7 @@ async def test_a_timed_out_waiter_names_the_holder_of_that_time(client, rehearsa
     assert 9.9 * MINUTE < rehearsal.now - before < 10.1 * MINUTE
 
 
-@rehearsed
+@with_desk
 async def test_the_timeout_begins_at_the_grant(client, rehearsal):
     holder = await start_holder(client, "a")
     saga = locking("short", waits=True, timeout=MINUTE, lock_timeout=30 * MINUTE)
@@ -135,7 +134,7 @@ async def test_the_timeout_begins_at_the_grant(client, rehearsal):
     assert MINUTE <= rehearsal.now - before < 1.1 * MINUTE
 
 
-@rehearsed
+@with_desk
 async def test_the_wait_is_as_long_as_the_timeout_by_default(client, rehearsal):
     await start_holder(client, "a")
     before = rehearsal.now
@@ -144,7 +143,7 @@ async def test_the_wait_is_as_long_as_the_timeout_by_default(client, rehearsal):
     assert 5 * MINUTE <= rehearsal.now - before < 5.1 * MINUTE
 
 
-@rehearsed
+@with_desk
 async def test_a_failed_compensation_keeps_the_lock(client, rehearsal):
     end = await client.run(quick, Job("stuck", ["a"], fails=True), saga_id="stuck")
     assert isinstance(end, CompensationFailed)
@@ -156,7 +155,7 @@ async def test_a_failed_compensation_keeps_the_lock(client, rehearsal):
     assert isinstance(await waiter.wait(), Committed)
 
 
-@rehearsed
+@with_desk
 async def test_a_queue_survives_a_kill(client, rehearsal):
     holder = await start_holder(client, "a")
     handles = [await client.start(quick, Job(name, ["a"])) for name in ("second", "third")]
@@ -168,7 +167,7 @@ async def test_a_queue_survives_a_kill(client, rehearsal):
     assert began == ["holder", "second", "third"]
 
 
-@rehearsed
+@with_desk
 async def test_a_child_locks_a_response(client, rehearsal):
     """An abort of its parent takes a waiting child out of the queue."""
     parent = Saga("parent", input=Job)
@@ -184,7 +183,7 @@ async def test_a_child_locks_a_response(client, rehearsal):
     assert sorted(began) == ["aborted", "family", "family", "holder"]
 
 
-@rehearsed
+@with_desk
 async def test_a_detached_child_queues_behind_its_parent(client, rehearsal):
     parent = locking("detaching")
     parent.retriable("later", quick.detached(parent.input))
@@ -193,7 +192,7 @@ async def test_a_detached_child_queues_behind_its_parent(client, rehearsal):
     assert began == ["twice", "twice", "last"]
 
 
-@rehearsed
+@with_desk
 async def test_a_saga_with_locks_cannot_await_a_descendant_with_locks(client, rehearsal):
     middle = Saga("middle", input=Job)
     middle.pivot("child", quick(middle.input))
@@ -205,7 +204,7 @@ async def test_a_saga_with_locks_cannot_await_a_descendant_with_locks(client, re
             await client.start(parent, Job("nested", ["a"]))
 
 
-@rehearsed
+@with_desk
 async def test_lists_of_values(client, rehearsal):
     hundred = [str(number) for number in range(100)]
     for accounts in ([], ["a", "a"], hundred):
@@ -227,7 +226,7 @@ GUEST = UUID("0e9f7a1c-5b7e-4a57-9a39-0f4f0a2b6c11")
 BOOKING = Booking(room=0, guest=GUEST, day=date(2027, 1, 2), owner=Owner("ada"))
 
 
-@rehearsed
+@with_desk
 async def test_each_kind_of_value_is_locked_as_text(client, rehearsal):
     saga = booking_saga(lambda booking: [booking.room, booking.guest, booking.day, booking.owner.name, booking.floor])
     await client.run(saga, BOOKING, saga_id="booking")
@@ -235,7 +234,7 @@ async def test_each_kind_of_value_is_locked_as_text(client, rehearsal):
     assert values == ["0", str(GUEST), "2027-01-02", "ada", "ground"]
 
 
-@rehearsed
+@with_desk
 async def test_none_fails_the_start(client, rehearsal):
     with pytest.raises(AmendsError, match=r"locks input\.coupon, so it must not be unset"):
         await client.start(booking_saga(lambda booking: [booking.coupon]), BOOKING)
@@ -243,7 +242,7 @@ async def test_none_fails_the_start(client, rehearsal):
         await client.start(booking_saga(lambda booking: [booking.owner.name]), Booking(1, GUEST, BOOKING.day))
 
 
-@rehearsed
+@with_desk
 async def test_a_decimal_is_no_lock_value(client, rehearsal):
     with pytest.raises(AmendsError, match="would be two locks"):
         await client.start(booking_saga(lambda booking: [booking.price]), BOOKING)
