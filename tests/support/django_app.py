@@ -65,6 +65,7 @@ async def django_database(url: str, **options: Any) -> AsyncGenerator[str]:
     entry = {"CONN_MAX_AGE": None, **database_settings(url), **options}
     connections.settings[alias] = connections.configure_settings({"default": entry})["default"]
     _aliases.append(alias)
+
     try:
         yield alias
     finally:

@@ -53,6 +53,7 @@ def outside_engine(url: str) -> Generator[Engine]:
     if url in _shared:
         yield _shared[url]
         return
+
     engine = _shared[url] = create_engine(url, pool_pre_ping=True)
     try:
         yield engine
@@ -70,6 +71,7 @@ async def closed(engine: Engine | AsyncEngine) -> None:
     pool = engine.pool
     if isinstance(pool, QueuePool):  # Before 2.0.38, SQLAlchemy does not pool aiosqlite's connections.
         await eventually(lambda: pool.checkedout() == 0, what="all connections are given back")
+
     if isinstance(engine, AsyncEngine):
         await engine.dispose()
     else:

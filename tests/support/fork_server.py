@@ -104,6 +104,7 @@ async def fork(module: str, *arguments: str, environment: dict[str, str], stderr
     fixed = frozenset(item for item in environment.items() if item[0].startswith(READ_AT_IMPORT))
     (output, output_end), (reports, reports_end) = os.pipe(), os.pipe()
     process = ForkedProcess(output, reports)
+
     try:
         with TemporaryFile("w+") as request:
             json.dump([list(map(str, arguments)), environment, str(Path.cwd())], request)
@@ -112,6 +113,7 @@ async def fork(module: str, *arguments: str, environment: dict[str, str], stderr
     finally:
         os.close(output_end)
         os.close(reports_end)
+
     starting = asyncio.ensure_future(process.started())
     try:
         await asyncio.shield(starting)
@@ -134,6 +136,7 @@ def _server(module: str, fixed: frozenset[tuple[str, str]]) -> socket.socket:
             env=environment | dict(fixed),
             cwd=Path(__file__).resolve().parents[2],
         )
+
     atexit.register(ours.close)
     atexit.register(server.wait)
     atexit.register(ours.shutdown, socket.SHUT_RDWR)
@@ -149,6 +152,7 @@ def _serve(module: str) -> None:
         del sys.modules[module]  # It runs again as __main__.
     gc.freeze()
     gc.enable()
+
     requests = socket.socket(fileno=os.dup(0))
     while descriptors := socket.recv_fds(requests, 1, 4)[1]:
         if os.fork() == 0:
@@ -158,6 +162,7 @@ def _serve(module: str) -> None:
         for descriptor in descriptors:
             os.close(descriptor)
         _reap()
+
     _reap()
     os._exit(0)
 
@@ -177,11 +182,13 @@ def _watch(request: int, output: int, errors: int, reports: int) -> None:
             os.write(reports, b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(process_id, 0)[1]))
         finally:
             os._exit(0)
+
     with os.fdopen(request) as file:
         sys.argv[1:], environment, folder = json.load(file)
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
+
     for target, source in enumerate((os.open(os.devnull, os.O_RDONLY), output, errors)):
         os.dup2(source, target)
         os.close(source)

@@ -40,6 +40,7 @@ def api_server(folder: Path) -> Iterator[ApiServer]:
     url = f"https://127.0.0.1:{port}"
     server_command = _server_command(folder, etcd_url, port)
     token = _write_credentials(folder)
+
     log_file = folder / "servers.log"
     with (
         log_file.open("w") as log,
@@ -113,9 +114,11 @@ def _write_credentials(folder: Path) -> str:
     """Write the server's certificate and token file, and return the administrator's token."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(folder / "ca.pem")
+
     certificate = authority.issue_cert("127.0.0.1")
     certificate.cert_chain_pems[0].write_to_path(folder / "server.pem")
     certificate.private_key_pem.write_to_path(folder / "server.key")
+
     token = secrets.token_hex()
     (folder / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
     return token
@@ -130,6 +133,7 @@ def _write_kubeconfig(folder: Path, url: str, token: str) -> Path:
         "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
         "current-context": "test",
     }
+
     path = folder / "kubeconfig"
     path.touch(mode=0o600)
     path.write_text(yaml.safe_dump(config))

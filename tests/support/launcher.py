@@ -17,8 +17,10 @@ if __name__ == "__main__":
         os.setgroups([])
         os.setgid(group_id)
         os.setuid(user_id)
+
     if sys.platform == "linux":
         libc.prctl(PARENT_DEATH_SIGNAL, signal.SIGQUIT)  # A change of user would clear it.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that.
         signal.signal(number, signal.SIG_DFL)
+
     os.execv(sys.argv[3], sys.argv[3:])  # noqa: S606 - no shell is wanted

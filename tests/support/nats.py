@@ -49,9 +49,11 @@ class NatsServer:
                 stdout=log,
                 stderr=log,
             )
+
         ports = self._folder / f"{self._binary.name}_{self._process.pid}.ports"
         eventually_blocking(lambda: _complete(ports) or not self._runs, what="the server listens")
         assert self._runs, (self._folder / "nats.log").read_text()
+
         address: str = json.loads(ports.read_text())["nats"][0]
         self._port = int(address.rpartition(":")[2])
 

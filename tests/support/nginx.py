@@ -69,6 +69,7 @@ def nginx(upstream: str, *, main: str = "", http: str = "", server: str = "", lo
     program = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
     if program is None:
         pytest.skip("nginx is not installed (Debian package: nginx)")
+
     address = f"127.0.0.1:{free_port()}"
     # Under root, workers would run as `nobody` and could not enter the temporary directory.
     user = "user root;" if os.geteuid() == 0 else ""
@@ -79,6 +80,7 @@ def nginx(upstream: str, *, main: str = "", http: str = "", server: str = "", lo
                 user=user, address=address, upstream=upstream, main=main, http=http, server=server, location=location
             )
         )
+
         with spawn([program, "-p", directory, "-c", "nginx.conf", "-e", log], stop=signal.SIGTERM) as process:
             pid_file = Path(directory, "nginx.pid")  # written once the port is listening
             eventually_blocking(

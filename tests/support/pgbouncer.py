@@ -40,6 +40,7 @@ def pgbouncer(
     program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}{os.pathsep}/usr/sbin")
     if program is None:
         pytest.skip("pgbouncer is not installed")
+
     port = free_port()
     pooled = url.replace(f":{server.port}/", f":{port}/")
     file = server.folder / f"pgbouncer-{port}.ini"
@@ -55,6 +56,7 @@ def pgbouncer(
         )
     )
     file.chmod(0o644)
+
     process = server.spawn([program, str(file)])
 
     def is_ready() -> bool:

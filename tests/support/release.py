@@ -43,9 +43,11 @@ def release_tree(commit: str) -> Path:
     tree = TREES / commit
     if tree.exists():
         return tree
+
     stop = pytest.fail if os.environ.get("CI") else pytest.skip
     if shutil.which("git") is None:
         stop("git is not installed")
+
     TREES.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=TREES) as folder:
         archive, unpacked = Path(folder) / "release.zip", Path(folder) / "tree"
@@ -54,6 +56,7 @@ def release_tree(commit: str) -> Path:
         shutil.unpack_archive(archive, unpacked)
         with suppress(OSError):  # Another worker was first.
             unpacked.rename(tree)
+
     assert tree.exists()
     return tree
 

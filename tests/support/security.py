@@ -89,8 +89,10 @@ class Site:
         self.auth_file = folder / "auth.toml"
         self.auth_file.write_text(OTHER_PRINCIPALS)
         self.tokens = {name: create_token(self.auth_file, name=name, **each) for name, each in PRINCIPALS.items()}
+
         (folder / "jwks.json").write_text(self.issuer.jwks)
         self.replace_certificates()
+
         own = self.files("coordinator")
         self.settings = {
             "ledger_url": "memory:",
@@ -153,6 +155,7 @@ class Site:
             stop_grace_s=0,
         )
         server.add(Vault())
+
         async with server:
             await asyncio.wait_for(server.announced(), 30)
             yield server

@@ -186,6 +186,7 @@ class Teams:
 async def two_teams(site, **settings):
     for name in PRINCIPALS.keys() - site.tokens.keys():
         site.tokens[name] = create_token(site.auth_file, name=name, **PRINCIPALS[name])
+
     teams = Teams()
     async with AsyncExitStack() as stack:
         for echo in (teams.a_server, teams.b_server):
@@ -193,12 +194,14 @@ async def two_teams(site, **settings):
             echo.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
             await server.start()
             stack.push_async_callback(server.stop, None)
+
         await stack.enter_async_context(site.coordinator(**PLAINTEXT, participant_lease_s=600, **settings))
         callers = {name: Credentials(token=site.tokens[name]) for name in (*PRINCIPALS, "operator", "viewer")}
         for name, credentials in (
             callers | {"revealing": Credentials(token=site.tokens["operator"], reveal=True)}
         ).items():
             teams.callers[name] = Caller(await stack.enter_async_context(open_channel(site.address, credentials)))
+
         yield teams
 
 

@@ -12,6 +12,7 @@ def main(variable, *command):
     if package is None:
         sys.stderr.write(f"{NOT_TESTED}\n")
         return 0
+
     server = PostgresServer(package)
     try:
         environment = os.environ | {variable: server.url("postgres")}

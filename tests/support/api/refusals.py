@@ -36,10 +36,12 @@ def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
     raw = next((value for key, value in error.trailing_metadata() or () if key == DETAILS_KEY), None)
     assert isinstance(raw, bytes), f"{error.code()} without details: {error.details()}"
     status = status_pb2.Status.FromString(raw)
+
     info, bad = error_details_pb2.ErrorInfo(), error_details_pb2.BadRequest()
     resource, retry = error_details_pb2.ResourceInfo(), error_details_pb2.RetryInfo()
     for detail in status.details:
         assert any(detail.Unpack(each) for each in (info, bad, resource, retry)) or detail.type_url
+
     assert info.domain == "amends"
     assert status.message == error.details()
     return Refusal(

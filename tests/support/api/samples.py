@@ -124,6 +124,7 @@ def failed_saga(definition: CompiledDefinition) -> StoredSaga:
         created_time=NOW,
         updated_time=Instant(NOW + 5),
     )
+
     undo = Intent(
         step=StepName("do"),
         direction=Direction.COMPENSATION,
@@ -137,6 +138,7 @@ def failed_saga(definition: CompiledDefinition) -> StoredSaga:
         created_time=NOW,
         updated_time=NOW,
     )
+
     saga = Saga(
         id=SagaId("s-1"),
         plan=definition.plan,

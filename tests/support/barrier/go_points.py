@@ -34,11 +34,13 @@ def built(release: Path | None = None) -> Path:
     """
     if shutil.which("go") is None:
         pytest.skip(f"{NOT_TESTED}: Go is not installed")
+
     CACHE.mkdir(exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         go = ["go", "-C", str(SOURCES if release is None else release / "participants" / "go")]
         _run_or_skip([*go, "mod", "download"], MODULES_BOUND_S, otherwise="its modules could not be downloaded")
+
         program = (release or CACHE) / "points"
         building = _go([*go, "build", *FAST_BUILD_FLAGS, "-o", str(program), "."], BUILD_BOUND_S)
         if building is None:

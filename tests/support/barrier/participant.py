@@ -83,6 +83,7 @@ class Step:
             "amends-attempt": str(attempt),
             "amends-step-time": self.step_time.isoformat(),
         }
+
         action = {"amends-action-key": f"{self.saga_id}/do/action"} if direction != "action" else {}
         target = {"amends-action-target": self.target} if direction == "compensation" else {}
         return tuple({**common, **action, **target, **dict(self.headers)}.items())
@@ -173,9 +174,11 @@ class AsyncBarred(BarrierServiceServicer):
                     returned = await session.run_sync(body)
         except self._handlers.swallowed:
             return response()
+
         if self._handlers.aborted is not None:
             await context.abort(self._handlers.aborted, "too much")
         await self._handlers.pause()
+
         assert isinstance(returned, response)
         return returned
 
@@ -211,9 +214,11 @@ class PlainBarred(BarrierServiceServicer):
                     returned = body(session)
         except self._handlers.swallowed:
             return response()
+
         if self._handlers.aborted is not None:
             context.abort(self._handlers.aborted, "too much")
         asyncio.run_coroutine_threadsafe(_awaited(self._handlers.pause), self._loop).result()
+
         assert isinstance(returned, response)
         return returned
 
@@ -304,6 +309,7 @@ async def database_at(
     )
     sessions = sessionmaker(bound) if isinstance(bound, Engine) else async_sessionmaker(bound)
     skip_fsync(bound)
+
     try:
         with outside_engine(with_scheme(url, PSYCOPG)) as outside:
             yield BarrierDatabase(bound=bound, outside=outside, sessions=sessions)
@@ -360,11 +366,13 @@ async def running_participant(
     handlers = Handlers()
     server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(database.servicer(handlers))
+
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
         participant = BarrierParticipant(database, channel, handlers)
         if not streamed:
             yield participant
             return
+
         stream = CallStream(channel, server.instance_id, 4 << 20, ended=lambda _: None)
         await eventually(stream.has_room, what="the call stream is open")
 

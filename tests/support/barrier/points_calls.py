@@ -55,6 +55,7 @@ class Metadata:
             ("amends-attempt", "1"),
             ("amends-step-time", (datetime.now(UTC) - self.age).isoformat()),
         ]
+
         if direction != "action":
             metadata += [
                 ("amends-action-key", action_key),

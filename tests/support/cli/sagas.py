@@ -141,6 +141,7 @@ def killed_saga() -> Saga:
             attempt(1, 1_140, 60, "OK", OUTCOME_SUCCEEDED),
         ),
     )
+
     saga = Saga(saga_id="order-1044", definition_name="order", state=Saga.STATE_COMPENSATED, create_time=at(0))
     saga.end_time.CopyFrom(at(1_200))
     for step, direction, state, node, made in rows:
@@ -161,6 +162,7 @@ def long_saga(gap_ms: int = 7 * 3_600_000) -> Saga:
         create_time=at(1),
         attempts=[attempt(1, 1, 8, "OK", OUTCOME_SUCCEEDED)],
     )
+
     tries = [attempt(number, 10 + 20 * number, 6, "UNAVAILABLE", OUTCOME_UNKNOWN) for number in range(1, 6)]
     for number in range(121, 141):
         made = attempt(number, gap_ms + 20 * number, 6, "UNAVAILABLE", OUTCOME_UNKNOWN)
@@ -191,11 +193,13 @@ def changes(end: Saga) -> list[Saga | None]:
         create_time=at(0),
         update_time=at(0),
     )
+
     second = Saga()
     second.CopyFrom(first)
     second.write_count = 2
     second.intents[0].state = Intent.STATE_SUCCEEDED
     second.intents[0].update_time.CopyFrom(at(1_000))
+
     end.write_count = 3
     end.update_time.CopyFrom(at(1_420))
     for intent in end.intents:
@@ -222,10 +226,12 @@ def reminding_function() -> Saga:
         call("gold_number", 500, OUTCOME_REJECTED),
         call("charge", 1_000),
     ]
+
     for turn in range(1, 17):
         suffix = f"_{turn}" if turn > 1 else ""
         offset_ms = 500 + turn * 1_050
         intents.append(row(f"pause{suffix}", Intent.STATE_SUCCEEDED, offset_ms, 1_000, sleep_duration={"seconds": 1}))
         intents.append(call(f"remind{suffix}", offset_ms + 1_000))
+
     intents.append(row("inserted-1", Intent.STATE_WAITING, 18_400, 0))
     return Saga(function=True, create_time=at(0), point_of_no_return_step="charge", intents=intents)

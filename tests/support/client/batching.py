@@ -94,6 +94,7 @@ class FakeStartService(StartServiceServicer):
         self.opened += 1
         if not self._implemented:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+
         self.open_now += 1
         ends: asyncio.Queue[pb.End | None] = asyncio.Queue()
         reading = asyncio.create_task(self._read(request_iterator, ends))
@@ -121,6 +122,7 @@ class FakeStartService(StartServiceServicer):
             end.response = (await self._coordinator.StartSaga(request, context)).SerializeToString()
         except StartRefusedError as refused:
             end.status = refused.status
+
         if self.omit_responses:
             self.omit_responses -= 1
             end.ClearField("response")

@@ -97,6 +97,7 @@ class FakeCoordinator(SagaServiceServicer):
         self.waiting.set()
         if request.saga_id not in self.sagas:
             await refuse(context, Refusal(grpc.StatusCode.NOT_FOUND, details=[error_info("SAGA_NOT_FOUND")]))
+
         try:
             async with asyncio.timeout(request.wait_timeout.ToTimedelta().total_seconds()), self._moved:
                 await self._moved.wait_for(lambda: self.sagas[request.saga_id].state != saga_pb2.Saga.STATE_RUNNING)
@@ -108,6 +109,7 @@ class FakeCoordinator(SagaServiceServicer):
         await self._note("WatchSaga", request, context)
         if request.saga_id not in self.sagas:
             await refuse(context, Refusal(grpc.StatusCode.NOT_FOUND, details=[error_info("SAGA_NOT_FOUND")]))
+
         known = request.known_write_count
         self.watching += 1
         try:
@@ -155,6 +157,7 @@ async def serving(
     add_SagaServiceServicer_to_server(coordinator, server)
     if start_service is not None:
         add_StartServiceServicer_to_server(start_service, server)
+
     bound = server.add_insecure_port(f"127.0.0.1:{port}")
     await server.start()
     try:

@@ -68,6 +68,7 @@ def step(
 ) -> StepPlan:
     chosen = budget or retry()
     window_us = round(options.get("window_s", 0) * SECOND)
+
     undo = CallPlan(
         method=f"shop.Shop/Undo_{name}",
         timeout_us=5 * SECOND,
@@ -85,6 +86,7 @@ def step(
         already_done_codes=frozenset(options.get("already_done_codes", ())),
         idempotency_window_us=window_us,
     )
+
     settle_delay_s = options.get("settle_delay_s")
     return StepPlan(
         name=StepName(name),

@@ -103,10 +103,12 @@ def play(saga: Saga, story: str) -> Saga:
     for line in expected:
         if line.startswith(" "):
             continue
+
         when = WHEN.fullmatch(line)
         now_s = float(when[1]) if when else now_s + 1
         text = when[2] if when else line
         actual.append(line)
+
         if text == "abort":
             saga, words = _abort(saga, now_s)
         elif (command := _command(saga, text, now_s)) is not None:
@@ -118,6 +120,7 @@ def play(saga: Saga, story: str) -> Saga:
             assert repr(saga) == before, "decide changed its input"
             saga, words = decision.saga, [*_decided(saga, decision)]
         actual += [f"  {word}" for word in words]
+
     assert actual == expected, "\n".join(("actual transcript:", *actual))
     return saga
 
@@ -144,6 +147,7 @@ def _letter_command(saga: Saga, text: str, now_s: float) -> Command | None:
     found = COMMAND.fullmatch(text)
     if found is None:
         return None
+
     letter = _newest_letter(saga, found["step"], found["direction"])
     match found["verb"]:
         case "retry":
@@ -220,11 +224,13 @@ def answer(text: str) -> AttemptResult:
     """Parse a status code and its options."""
     if text in WITHOUT_STATUS:
         return WITHOUT_STATUS[text]
+
     code, *rest = text.split()
     extras = {name: value for name, _, value in (word.partition("=") for word in rest)}
     trailers = {SEALED_TRAILER: "1" if "sealed" in extras else "", EXECUTED_TRAILER: extras.get("executed", "")}
     status_code = "OK" if code == "garbage" else code
     outcome = classify(status_code, trailers, parses=code != "garbage")
+
     return AttemptResult(
         outcome=outcome,
         status_code=status_code,
@@ -243,12 +249,14 @@ def _decided(before: Saga, decision: Decision) -> Iterator[str]:
     after = decision.saga
     for intent in decision.records.intents:
         yield from _row(before.intent(*intent.key), intent)
+
     if after.point_of_no_return_passed is not before.point_of_no_return_passed:
         yield f"point of no return {'passed' if after.point_of_no_return_passed else 'cleared'}"
     if after.state is not before.state:
         yield f"saga {after.state}" + _why(before, after)
     if after.unproven and not before.unproven:
         yield "unproven: " + ", ".join(" of ".join(filter(None, record)) for record in after.links.assumptions)
+
     for letter in decision.records.dead_letters:
         where = f"{letter.step} {str(letter.direction).lower()}" if letter.step else "saga"
         yield f"dead letter{' closed' if letter.closed_time is not None else ''}: {where} {letter.reason}"
@@ -273,6 +281,7 @@ def _done(decision: Decision) -> Iterator[str]:
                 yield "late answer dropped"
             case _:
                 pass
+
     if not decision.changed and not late:
         yield "nothing"
 

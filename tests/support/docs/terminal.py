@@ -120,6 +120,7 @@ class Terminal(ExitStack):
             else:
                 jobs.append((command, shown, job := self.start(command)))
                 job.finish()
+
         assert jobs, f"{page} has no commands"
         for command, shown, job in jobs:
             assert matches(shown, job.output), f"$ {command}\n{job.output}\n{page.name} shows:\n{shown}"

@@ -257,6 +257,7 @@ async def running_engine(
         settings=EngineSettings(**quick),
         node=node,
     )
+
     await engine.open()
     if start_held:
         await engine.commands.hold_after_restore()
@@ -270,6 +271,7 @@ async def running_engine(
         await asyncio.gather(running, return_exceptions=True)
         with suppress(NodeFencedError):
             await ledger.close()
+
     left = asyncio.all_tasks() - before - {running}
     assert not (check_leaks and left), f"left behind: {left}"
     assert not participants.slots, "a slot has leaked"

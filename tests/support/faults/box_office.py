@@ -52,6 +52,7 @@ class BoxOffice:
     async def book(self, ticket: Ticket) -> Ticket:
         key = current_step().key
         self.attempts[key] += 1
+
         if self.attempts[key] <= self.failures:
             raise ConnectionError("the gateway is restarting")
         if key in self.effects and self.bug == "rejects-a-retry":
@@ -60,6 +61,7 @@ class BoxOffice:
             raise KeyError(key)
         if key in self.undone or (ticket.name in self.sold_out and not self._forgets_rejection(key)):
             raise Rejected(f"{ticket.name} is unavailable", reason="SOLD_OUT")
+
         self.effects[key] = ticket.name
         return ticket
 

@@ -129,6 +129,7 @@ async def opened():
         file = Path(folder) / "shop.db"
         file.write_bytes(Shop.empty_database)
         engine = create_engine(f"sqlite:///{file}")
+
         if not Shop.empty_database:
             barrier.TABLES.create_all(engine)
             with engine.begin() as connection:
@@ -136,6 +137,7 @@ async def opened():
                 connection.execute(text("CREATE TABLE void (name TEXT)"))
                 connection.execute(text("INSERT INTO counter VALUES (:name, 0)"), [{"name": name} for name in COUNTERS])
             Shop.empty_database = file.read_bytes()
+
         sessions.configure(bind=engine)
         yield Shop()
         engine.dispose()

@@ -116,6 +116,7 @@ async def release_restored(host, evidences, stopped_s, hold_s):
             paused += [(saga_id, _summary(host, found))] * found.HasField("pause_time")
             if host.loses_writes:
                 await send_signals(host.client, started[saga_id], at_once=True)
+
     await asyncio.sleep(hold_s)
     for saga_id, summary in paused:
         host.pauses[saga_id] = Pause(summary.state, summary.failure_reason, stopped_s, host.now())
@@ -126,6 +127,7 @@ async def play(host, evidence):
     """Run a saga until it has no work left, and fill in its evidence."""
     saga, evidence.started_s = evidence.saga, host.now()
     evidence.started_at = evidence.started_at or host.databases["left"].date_of(evidence.started_s)
+
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task((run_driven if saga.runs else run_declared)(host, evidence))]
@@ -135,10 +137,12 @@ async def play(host, evidence):
                 group.create_task(_rerun(host, evidence, group, settled))
             await Operator(host, evidence, group).attend([*tasks, host.restore] if host.restore else tasks)
             settled.set()
+
         if host.purges and evidence.summary is not None:
             await _return_after_purge(host, evidence)
     except* Exception as errors:  # noqa: BLE001 - the oracle reports them
         evidence.errors += [(type(error).__name__, str(error)) for error in _leaves(errors)]
+
     for each in evidence.family():
         each.finished, each.pause = True, host.pauses.get(each.saga_id)
 
@@ -198,6 +202,7 @@ async def _ask_for_rerun(host, evidence):
     responses = list(filter(_names_rerun, replies[:2]))
     if responses or is_possible:
         evidence.accepted.add("rerun")
+
     if responses:
         saga = replace(saga, start_s=sent_s, reruns=False)
         # The input is the original's, so a sleep until a date from it still counts from that start.
@@ -216,6 +221,7 @@ async def _return_after_purge(host, evidence):
     while not (await host.client.get(evidence.saga_id)).purged:  # noqa: ASYNC110 - on virtual time
         await asyncio.sleep(host.quiet_s)
     evidence.purged_s = host.now()
+
     if evidence.saga.runs:
         host.record(evidence, await host.client.handle(evidence.saga.name, evidence.saga_id).wait())
         with suppress(SagaNotRunningError):
@@ -263,6 +269,7 @@ async def _abort(host, evidence, request):
     else:
         accepted = True
         evidence.accepted.add("abort")
+
     evidence.aborts.append(Abort(accepted, sent_s, host.now()))
     return accepted
 
@@ -285,6 +292,7 @@ class Operator:
             running = [task for task in tasks if not task.done()]
             await (asyncio.wait(running, timeout=delay_s) if running else asyncio.sleep(delay_s))
             delay_s = min(delay_s * 1.5, self._host.quiet_s)
+
             try:
                 if await self._inspect():
                     return
@@ -296,16 +304,19 @@ class Operator:
         """Read the saga and its relatives, and settle their dead letters. Return whether nothing is left to do."""
         if self._is_done:
             return True
+
         is_last = all(task.done() for task in self._tasks)
         found = await self._host.client.get(self._evidence.saga_id)
         self._evidence.acknowledge(self._host.now())
         if not (found.purged and self._has_seen_end):
             self._evidence.summary = _summary(self._host, found)
         self._evidence.letters |= {letter.dead_letter_id: _letter(letter) for letter in found.dead_letters}
+
         letters = [letter for letter in found.dead_letters if not letter.HasField("close_time")]
         self._has_seen_end = found.state in ENDED and not letters and not found.HasField("due_time")
         are_done = [await self._inspect_relative(label) for label in self._labels(found)]
         self._is_done = is_last and self._has_seen_end and all(are_done)
+
         if self._host.has_lost_writes and not self._host.restore.done():
             self._retried.clear()  # the ledger no longer shows those retries
         else:
@@ -331,6 +342,7 @@ class Operator:
                 await host.client.get(evidence.saga_id)
             except SagaNotFoundError:
                 return True
+
             self._evidence.relatives[label] = evidence
             operator = self._relatives[label] = Operator(host, evidence, self._group)
             work = [send_signals(host.client, evidence), *(_send(host, evidence, c) for c in evidence.saga.commands)]
@@ -344,6 +356,7 @@ class Operator:
         retries_first = self._saga.operator in ("retry", "force") or (reason == "TERMINATED" and not children)
         # Only a retry takes the outcome of an awaited child. An operator can merely undo one by hand.
         needs_retry = reason == "TERMINATED" and bool(children) and not self._undoes_child(letter)
+
         if reason in NOTICES:
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
         elif reason == "OUTCOME_UNKNOWN" and not letter.step:
@@ -377,11 +390,13 @@ class Operator:
         forced = self._saga.operator == "force"
         if forced:
             self._evidence.accepted.add("force")
+
         request = pb.RetryDeadLetterRequest(
             dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced, omit_saga=True
         )
         if forced:
             request.timeout.FromSeconds(6)
+
         reply = await self._host.command("RetryDeadLetter", request)
         other_letter_comes_first = _is_refusal(reply) and " first" in reply.details()
         if not other_letter_comes_first:
@@ -393,6 +408,7 @@ class Operator:
         undone = {row.ticket for row in account.rows("undo")}
         children = [each.saga_id for each in self._evidence.started_by(letter.step, "action") if each.committed]
         live = account.live() + [ticket for ticket in children if ticket not in undone]
+
         if any(each.committed for each in self._evidence.started_by(letter.step, "compensation")):
             return saga_pb2.RESOLUTION_HAPPENED, None
         if _letter(letter).reason == "LATE_REPORT":
@@ -406,11 +422,13 @@ class Operator:
             return saga_pb2.RESOLUTION_UNDONE_BY_HAND, None
         if step.detached and self._evidence.started_by(letter.step, "action"):
             return saga_pb2.RESOLUTION_HAPPENED, None
+
         if by_hand and step.form in ("retriable", "on_compensated") and letter.step in step.names and not live:
             live = [account.do(BY_HAND)]
         if not live:
             self._evidence.accepted.add(f"waive:{letter.step}")
             return saga_pb2.RESOLUTION_DID_NOT_HAPPEN, None
+
         if step.detached or step.name == HANDLER:
             return saga_pb2.RESOLUTION_HAPPENED, None
         response = Undo(script_of(self._saga, step), live[0]) if step.form == "effect" else Receipt(live[0])

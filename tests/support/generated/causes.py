@@ -78,6 +78,7 @@ class Causes:
             return bool(step.behavior or step.caller) or self.stops_client or self.can_expire(step)
         if step.child or step.behavior in ("reject", "decline") or step.polls == NEVER or self._hits(step, "hung"):
             return True
+
         faults = [fault for fault in step.faults if fault.direction == "action" and fault.kind != "duplicate"]
         if step.codes == "added" and any(fault.kind == "data_loss" for fault in faults):
             return True
@@ -85,6 +86,7 @@ class Causes:
             return True
         if step.form == "poll" and step.wait_s <= step.polls:
             return True
+
         lost = max((fault.count for fault in faults), default=0) + (step.behavior == "fail") + (step.codes == "removed")
         lost += self._restart_count(step)
         has_one_chance = step.at_most_once or step.window_s or step.conflicts or self._outlives_service_window(step)
@@ -197,6 +199,7 @@ class Causes:
             return SHORT_BUDGET_S + (step.timeout_s or 5) + 2 * SLACK_S  # however long the outage lasts
         else:
             wait_s = 3_600 if step.faults or step.behavior or step.codes or self.can_fail(step) else 1
+
         outages = [each for each in self._scenario.incidents if each.participant == step.participant]
         return wait_s + sum(2 * each.duration_s + SLACK_S for each in outages)
 

@@ -79,9 +79,11 @@ class Builder:
         saga_options = options.saga_options(saga) | options.lock_options(saga)
         self.built = amends.Saga(saga.name, input=Order, output=output, **saga_options)
         self._add_locks()
+
         forms = {"undo_only": self._undo_only, "wait_for": self._wait_for, "poll": self._poll, "sleep": self._sleep}
         for step in saga.steps:
             self._steps[step.name] = forms.get(step.form, self._call)(step)
+
         if output:
             ticket = self.built.id if is_child else self._steps[saga.output].response.ticket
             self.built.output(Receipt)(ticket=ticket)
@@ -104,10 +106,12 @@ class Builder:
         chosen = self._flow(step) | self._side_arguments(step)
         if not step.child or (step.form == "step" and not step.undo_child):
             chosen |= options.action_options(step) | self._route(step)
+
         form = step.form
         if form == "read_only" and step.waives_compensation:
             form = "step"
             chosen["compensation"] = False
+
         if step.items is None:
             added = getattr(self.built, form)(step.name, self._action(step), **chosen)
         else:
@@ -120,6 +124,7 @@ class Builder:
                 kind="compensatable" if form == "step" else form,
                 **chosen,
             )
+
         self._add_side_calls(step, added)
         return added
 
@@ -149,6 +154,7 @@ class Builder:
         elif step.form == "step" and step.undo == "filled" and is_protobuf(step):
             is_plain = not (step.window_s or step.declares_guarantee or step.codes == "undo")
             chosen |= given(compensation=is_plain and methods_of(step).refund)
+
         is_plain = not (step.timeout_s or step.lookup_retry or step.declares_guarantee)
         if step.lookup == "explicit" and is_plain:
             chosen["lookup"] = options.lookup_call(step, self._script(step), self.built)
@@ -172,6 +178,7 @@ class Builder:
                     nothing_to_undo_codes=[StatusCode.OUT_OF_RANGE] if step.codes == "undo" else None,
                 ),
             )
+
         if step.lookup == "explicit" and added.lookup is None:
             added.looked_up_by(
                 options.lookup_call(step, script, self.built),
@@ -231,6 +238,7 @@ class Builder:
             work.value = self._steps[step.reads].response.ticket
         elif step.reads:
             work.values = self._steps[step.reads].collect(lambda receipt: receipt.ticket)
+
         if fanned := next((each for each in self._saga.steps if each.items_from == step.name), None):
             work.values = list(fanned.names)
         return work
@@ -251,6 +259,7 @@ class Builder:
                 return self._steps[name].timed_out
             case "answer", name, answer:
                 return is_set(getattr(self._steps[name].response, answer))
+
         express, gold = self.built.input.express, is_one_of(self.built.input.tier, "gold", "platinum")
         not_gold = not_(gold, missing_ok=True)
         return {"express": express, "standard": not_(express), "gold": gold, "not_gold": not_gold}[when]
@@ -301,6 +310,7 @@ async def run_declared(host, evidence):
         if step.form == "undo_only" and step.when not in ("standard", "not_gold"):
             with host.databases[step.participant].account(evidence.saga_id, step.name) as account:
                 account.do()
+
     async with asyncio.TaskGroup() as group:
         group.create_task(send_signals(client, evidence))
         try:
@@ -327,12 +337,14 @@ async def _outcome(host, evidence):
     (definition, order), wait = _build_for(evidence), given(wait_timeout=timeout.get("timeout"))
     if saga.waits_by == "run":
         return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **wait)
+
     handle = await start(client, evidence)
     evidence.acknowledge(host.now())
     if saga.waits_by == "name":  # the first start registered the definition
         await start(client, evidence, by_name=True)
         chosen = {"saga_id": evidence.saga_id, "output": definition.output_class, **options.start_options(saga)}
         return await client.run(saga.name, order, **chosen, **wait)
+
     if saga.waits_by == "watch":
         versions = [version async for version in handle.watch()]
         assert versions[-1].state != saga_pb2.Saga.STATE_RUNNING, "the watch ended before the saga"
@@ -358,6 +370,7 @@ async def _signal_pending(client, evidence, step, delay_s):
     kind = Reply if step.answer else Decision
     pending = kind("pending", approved=True, is_final=False)
     await asyncio.sleep(delay_s)
+
     while True:
         try:
             await client.signal(evidence.saga_id, step.name, pending, raise_if_ignored=True)
@@ -389,12 +402,14 @@ async def _signal(client, evidence, step, delay_s):
     decision = Decision(f"{evidence.saga_id}/{step.name}#1", approved=is_approved, is_final=is_approved)
     handle = client.handle(build(evidence.saga, is_child="~" in evidence.saga_id)[0], evidence.saga_id)
     await asyncio.sleep(delay_s)
+
     if step.answer:
         for answers in ({}, ANSWERS):
             with suppress(InvalidRequestError, SagaNotFoundError):
                 await client.signal(evidence.saga_id, step.name, Reply(**vars(decision), **answers))
                 raise AssertionError(f"step {step.name} accepted {len(answers)} answers")
         decision = Reply(**vars(decision), **{step.answer: ANSWERS[step.answer]})
+
     with suppress(SignalNotExpectedError):
         while True:
             try:
@@ -403,6 +418,7 @@ async def _signal(client, evidence, step, delay_s):
             except SagaNotFoundError:
                 await asyncio.sleep(0.5)
         evidence.accepted.add(f"signal:{step.name}")
+
     if f"signal:{step.name}" in evidence.accepted:
         try:
             await handle.signal(step.name, decision, reason="repeated", raise_if_ignored=True)

@@ -79,6 +79,7 @@ def _draw_without_locks(seed):
     scenario = replace(scenario, has_limits=seed % LIMITS_EVERY == 0)
     if any(incident.lost_s for incident in scenario.incidents):
         return scenario
+
     families, sagas = Families(dice), scenario.sagas
     if seed % CHILDREN_EVERY == 3 and sagas[0].copies == 1:
         sagas = (families.parent("s0"), *sagas[2:])
@@ -92,14 +93,17 @@ def _draw_sagas_and_faults(dice, seed):
         return dice.crowd(seed)
     if seed % LOST_WRITES_EVERY == LOST_WRITES_EVERY // 2:
         return dice.lost_writes(seed) if seed // LOST_WRITES_EVERY % 2 == 0 else dice.lost_commands(seed)
+
     dice.favorite = dice.maybe(0.55, ("barrier", "provider", "key", "none", "naive", *("upgraded", "rolling") * 2))
     sagas = tuple(dice.saga(f"s{number}") for number in range(dice.choice((1, 2, 2, 3))))
+
     incidents = _compatible([dice.incident() for _ in range(dice.choice((0, 0, 1, 1, 2, 3)))])
     if dice.favorite == "upgraded" and dice.chance(0.5):
         incidents += (Incident("upgrade_before_call", at_count=dice.randint(2, 4)),)
     elif dice.favorite in ("upgraded", "rolling"):
         duration_s = dice.choice((0.1, 0.3, 1, 6, 60, 60))
         incidents += (Incident("rollout", dice.maybe(0.25, (dice.moment(),), 0), duration_s=duration_s),)
+
     capacity, retention_s = dice.maybe(0.08, (2, 4), None), dice.maybe(0.15, (1, 20, 20), None)
     if seed % LOW_MEMORY_EVERY == 1 and any(saga.runs for saga in sagas):
         capacity = capacity or dice.choice((1, 2))
@@ -203,6 +207,7 @@ class Dice(random.Random):
         plain = Step("a", guard="key", undo="by_key", undo_retry="short")
         victim = replace(plain, name="b", participant="right", retry="short", timeout_s=1)
         outage = Incident(self.choice(("down", "hung")), duration_s=150, participant="right")
+
         match self.choice(("best_effort", "best_effort", "rollback", "any")):
             case "best_effort":
                 victim = replace(victim, form=self.choice(("read_only", "retriable")), best_effort=True)
@@ -214,6 +219,7 @@ class Dice(random.Random):
                 steps = (plain, replace(victim, items=items, concurrency=1), Step("c", "wait_for", signal_s=None))
                 saga = Saga("crowd", steps, copies=2 if items else copies)
                 return Scenario(seed, (saga,), (replace(outage, at_s=3, duration_s=70),), self.choice((None, 8)))
+
         saga = replace(self.saga("crowd", size=2), copies=copies // 2)
         incidents = (replace(outage, at_s=self.moment(), duration_s=20), self.incident())
         return Scenario(seed, (saga,), incidents, capacity=self.choice((4, 8)))
@@ -248,10 +254,12 @@ class Dice(random.Random):
         self.theme = self.maybe(0.6 * bool(self.trouble), THEMES)
         is_driven = not is_declared and (self.theme == "effects" or self.chance(0.4))
         steps = self._driven_steps(size) if is_driven else self._declared_steps(size)
+
         kinds = ("abort", "abort", "abort", "terminate", "run_now", "hold", "run_now" if is_driven else "start")
         commands = [Command(self.choice(kinds), self.moment(), self.choice((1, 20))) for _ in range(2)]
         timeout_s = self.maybe(0.25, (2, 15, 15, 300), None)
         has_output = [step.name for step in steps if _has_ticket(step) and step.form != "on_compensated"]
+
         return Saga(
             name,
             _within(steps, timeout_s or NEVER),
@@ -298,19 +306,24 @@ class Dice(random.Random):
         step = replace(step, after=self._after(step, earlier))
         known = [each for each in earlier if each.name in ancestors(earlier, step) and each.form not in NO_RESPONSE]
         single = [each for each in known if each.items is None]
+
         when = self.maybe(0.2, ("express", "standard", "gold", "not_gold", *(f"ran:{each.name}" for each in single)))
         when = self.maybe(0.6, [condition for each in known for condition in _branches(each)], when)
         step = replace(step, when=when, routing=self.maybe(0.15, ("input",), step.routing))
+
         if step.form in (*NO_RESPONSE, "wait_for"):
             must_be = step.behavior and any(each.form in ("pivot", "retriable") for each in earlier)
             return replace(step, best_effort=step.form == "wait_for" and bool(must_be or self.chance(0.3)))
+
         guarded = when.split(":")[1] if when.startswith(("ran:", "answer:")) else ""
         known = [each for each in known if not _branches(each) or each.name == guarded]
         reads = self.maybe(0.5, ("id", "key", "key_uuid", "input", *(each.name for each in known for _ in "..")))
         step = replace(step, reads=reads, best_effort=step.form not in ("step", "pivot") and self.chance(0.35))
+
         can_fan_out = step.form in ("step", "read_only", "retriable") and sum(e.items is not None for e in earlier) < 2
         if not (can_fan_out and self.chance(0.2)):
             return step
+
         used = {each.items_from for each in earlier}
         lists = [e.name for e in single if e.form == "read_only" and not (e.when or e.best_effort or e.name in used)]
         source = self.maybe(0.7, lists)
@@ -323,6 +336,7 @@ class Dice(random.Random):
             return tuple(each.name for each in earlier)
         if step.form == "on_compensated":
             return tuple(each.name for each in earlier if each.form == step.form and self.chance(0.5))
+
         point = next((n for n, each in enumerate(earlier) if each.form in ("pivot", "retriable")), None)
         if point is not None:
             return (self.choice(earlier[point : point + 2]).name,)
@@ -333,6 +347,7 @@ class Dice(random.Random):
         forms = self._forms(size, ("step", "step", "step", "read_only", *effects), ("retriable",))
         if self.chance(0.25):
             forms.insert(0, "on_compensated")
+
         steps = []
         for form in forms:
             step = self._step(chr(ord("a") + len(steps)), form)
@@ -347,6 +362,7 @@ class Dice(random.Random):
     def _runs(self, steps):
         names = [step.name for step in steps if step.form in ("step", "effect", "read_only")]
         has_effect = any(step.form == "effect" for step in steps)
+
         runs = []
         counts = (2, 2, 3) if self.theme == "effects" else (1, 1, 2, 2, 3) if self.trouble else (1,)
         for number in range(self.choice(counts)):
@@ -382,6 +398,7 @@ class Dice(random.Random):
         participant = self.choice([name for name, guards in PARTICIPANTS.items() if guard in guards])
         routing = self.maybe(0.5 * (guard in ("provider", "upgraded", "rolling", "naive")), ("service",), "name")
         step = Step(name, form, guard, participant, routing, protobuf=self.chance(0.35))
+
         if form == "wait_for":
             signal_s = self.maybe(0.3 * self.trouble, (None, 4, 15), self.choice((0, 0.1, 1)))
             behavior = self.maybe(0.2 * self.trouble, ("decline",))
@@ -390,6 +407,7 @@ class Dice(random.Random):
             return replace(wait, signal_s=signal_s, answer=self.maybe(0.5, list(ANSWERS)))
         if form == "sleep":
             return Step(name, form, wait_s=self.choice((0.2, 3, 10)))
+
         if form in ("step", "effect", "undo_only"):
             step = self._with_undo(step)
         if form == "effect":
@@ -441,11 +459,13 @@ class Dice(random.Random):
         if form == "poll":
             polls = self.maybe(0.15 * self.trouble, (NEVER,), self.randint(1, 3))
             return replace(step, polls=polls, codes=self.maybe(0.15, ("added",)))
+
         lookup = self.maybe(0.45, ("declared", "explicit")) if form in ("step", "pivot", "retriable") else ""
         codes = ["added"] + ["removed"] * (form != "read_only") + ["already_done"] * 2 * bool(lookup)
         codes = self.maybe(0.2, codes + ["undo"] * (form == "step" and step.undo != "declared"))
         window_s = self.maybe(0.12, (2, 20), None)
         delays_s = {None: (1, 15), 20: (1,), 2: ()}[window_s]
+
         return replace(
             step,
             lookup=lookup,

@@ -47,6 +47,7 @@ class Families:
             saga = _with_rejection(saga)
         if dice.chance(0.8):
             saga = _rejected_only_in_original(saga)
+
         return replace(
             saga,
             reruns=True,
@@ -88,6 +89,7 @@ class Families:
             if step.form in ("step", "undo_only") and dice.chance(probability * 0.8):
                 changed = _undone_by(changed, self.child(f"{name}_undo", generations - 1))
             steps.append(changed)
+
         saga = replace(saga, steps=tuple(steps))
         timers_s = sum(max(0, step.wait_s) for step in saga.all_steps() if step.is_timer)
         return saga if timers_s < (saga.timeout_s or 0) else replace(saga, timeout_s=None)  # or registration refuses it
@@ -96,13 +98,16 @@ class Families:
         """Keep the step's place in the flow. A method still compensates it."""
         if step.form == "read_only" and any(each.form in WRITE_FORMS for each in child.steps):
             return step  # registration refuses such a child
+
         singles = [each.name for each in saga.steps if each.items is None]
         reads = step.reads if step.reads in singles and step.items is None else ""
         kept = Step(**{name: getattr(step, name) for name in FLOW}, reads=reads, child=child)
+
         is_read = saga.output == step.name or any(step.name in (e.reads, *e.when.split(":")) for e in saga.steps)
         can_fan_out = step.form in ("step", "retriable") and all(each.items is None for each in saga.steps)
         if can_fan_out and not is_read and step is self._dice.choice(saga.steps):
             kept = replace(kept, reads="", items=self._dice.choice((2, 3)), concurrency=self._dice.choice((1, 2, 8)))
+
         if step.form == "step":
             faults = tuple(fault for fault in step.faults if fault.direction == "compensation")
             return replace(kept, **{name: getattr(step, name) for name in UNDO}, undo="ticket", faults=faults)
@@ -114,11 +119,13 @@ class Families:
         dice, saga = self._dice, None
         while saga is None or saga.steps[0].form == "undo_only" or len(saga.steps) > 4:
             saga = dice.saga(name, size=2, troubles=(0, 0, 0, 0.5, 1, 2), is_declared=True)
+
         steps = [
             step if step.reads or step.form not in CALL_FORMS else replace(step, reads="input") for step in saga.steps
         ]
         if dice.chance(0.5):
             steps = [replace(s, attempts="first_child") if s.attempts == "all" and s.behavior else s for s in steps]
+
         commands = tuple(command for command in saga.commands if command.kind != "start")
         saga = replace(saga, steps=tuple(steps), commands=commands, start_s=0, output="", tenant="")
         saga = replace(saga, waits_by="run", wait_timeout_s=None)

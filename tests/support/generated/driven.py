@@ -44,6 +44,7 @@ class Program:
         is_killed = self._run.interrupt in ("kill", "in_effect") or self._host.loses_writes
         if self._host.loses_writes:
             self._host.client_kills.append(self._interrupted.set)
+
         blocking = self._saga.blocking and nullcontext(self._host.client_of(self._saga))
         async with blocking or self._host.connect(own=is_killed) as client:
             task = asyncio.create_task(self._counting(self._program, client))
@@ -58,6 +59,7 @@ class Program:
                     each.cancel()
                 await asyncio.wait([task])
                 results = await asyncio.gather(task, *self._children, return_exceptions=True)
+
         for result in results:
             if isinstance(result, Exception) and not isinstance(result, AmendsError | ProgramError | TimeoutError):
                 raise result
@@ -102,8 +104,10 @@ class Program:
         if self._run.keeps and not self._run.attach:
             saga.keep(*self._run.keeps)
             self._requested.update(self._run.keeps)
+
         for stage in _stages(steps[: self._run.step_count] if self._run.ending else steps):
             await self._together([step for step in stage for _ in range(2 if step.caller == "twice" else 1)], saga)
+
         with suppress(TimeoutError if self._run.impatient else ()):
             async with asyncio.timeout(PATIENCE_S if self._run.impatient else None):
                 await self._end(saga, deferred)
@@ -138,6 +142,7 @@ class Program:
         self._evidence.attempted.add(step.name)
         if step.caller != "abandons" or step.form == "effect":
             self._requested.add(step.name)
+
         perform = {"effect": self._effect, "on_compensated": self._on_compensated}.get(step.form, self._call)
         try:
             if step.caller in ("repeats", "abandons"):
@@ -163,8 +168,10 @@ class Program:
                 "by_key": options.undo_call(step, script, saga, None) if step.undo == "by_key" else None,
                 "ticket": lambda response: options.undo_call(step, script, saga, response),
             }[step.undo]
+
         if step.lookup == "explicit":
             chosen["lookup"] = options.lookup_call(step, script, saga)
+
         action, work = options.action_of(step), Work(script)
         call = (action(work),) if step.declares_guarantee else (action, payload_of(step, work))  # both forms
         receipt = await saga.call(step.name, *call, **chosen)
@@ -176,6 +183,7 @@ class Program:
         undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
         chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
         chosen |= given(ignore_database_writes=self._host.declares) | options.undo_codes(step)
+
         async with saga.effect(step.name, compensation=undo, **chosen, **options.compensation_options(step)) as effect:
             if effect.recorded is None:
                 ticket = await self._post(step, effect, script.behavior_at(self._number + 1))
@@ -190,14 +198,17 @@ class Program:
         with database.account(saga_id, step.name) as account:
             account.add("seen", detail="block")
         await asyncio.sleep(0.02)
+
         if behavior == "reject" and self._host.declares:
             await send_refused_request(effect=effect)
         elif behavior == "reject":
             effect.reject("429 Too Many Requests")
+
         _ = effect.remaining
         with database.account(saga_id, step.name) as account:
             done = account.rows("do") if step.undo == "by_key" else []
             ticket = done[0].ticket if done else account.do()
+
         if self._run.interrupt == "in_effect":
             self._interrupted.set()
         await asyncio.sleep(3_600 if behavior == "hang" else 0.02)
@@ -222,8 +233,10 @@ class Program:
                 deferred[step.name] = saga.defer(step.name, call, **chosen)
             else:
                 deferred[step.name] = saga.defer(step.name, action, payload_of(step, Work(script)), **chosen)
+
         self._requested.update(deferred)
         self._evidence.attempted.update(deferred)
+
         pivot = deferred.pop(steps[0].name) if steps and steps[0].form == "pivot" else None
         receipt = await saga.commit(pivot=pivot, then=deferred.values())
         if pivot is not None:
@@ -248,6 +261,7 @@ def _calling_back(coroutine, callback):
             awaited = resume(value)
         except StopIteration as stop:
             return stop.value
+
         callback()
         try:
             resume, value = coroutine.send, (yield awaited)

@@ -192,8 +192,10 @@ def count_outcomes(evidences):
         counts.update(
             {summary.state.lower(): 1, "unproven": int(summary.unproven), "dead_letters": len(summary.letters)}
         )
+
     roles = [call_of(label)[1] for first in evidences for each in first.family() for label in each.relatives]
     counts.update(children=len(roles) - roles.count("notice"), notices=roles.count("notice"))
+
     reruns = [evidence.rerun for evidence in evidences if evidence.rerun]
     counts.update(reruns=len(reruns), committed_reruns=sum(rerun.committed for rerun in reruns))
     rolled_back = [each for each in evidences if each.saga.reruns and not each.committed]

@@ -118,9 +118,11 @@ def _check_refusal(waiter, rivals):
         yield "ran-without-locks", f"it made a call at {min(waiter.work.all_s):.3f} s"
     if not is_refused:
         return
+
     due_s = waiter.timeout_s + _paused_s(waiter.evidence.pause)
     if summary.failure_s < due_s - ROUNDING_S and not waiter.causes.can_turn_clock_back:
         yield "lock-timeout-early", f"it waited {summary.failure_s} s instead of {due_s:.3f} s"
+
     ahead = [rival for rival in rivals if summary.blocker_id in ("", rival.saga_id) and not waiter.precedes(rival)]
     if not waiter.causes.can_turn_clock_back:
         ahead = [rival for rival in ahead if rival.left_queues_s >= summary.failed_at_s - ROUNDING_S]
@@ -133,9 +135,11 @@ def _check_wait(waiter, rivals):
     summary = waiter.summary
     if summary.purged or waiter.causes.can_delay_locks:
         return
+
     waited_s = _waited_s(summary)
     if waited_s > waiter.timeout_s + SLACK_S:
         yield "lock-timeout-late", f"it waited {waited_s:.3f} s, and its lock_timeout is {waiter.timeout_s} s"
+
     end_s = summary.created_at_s + waited_s
     left_s = [rival.left_queues_s for rival in rivals if rival.summary.created_at_s <= summary.created_at_s]
     free_s = max([summary.created_at_s, *left_s])
@@ -173,10 +177,12 @@ def count_waiters(scenario, evidences):
     counts = Counter(dict.fromkeys(WAITER_COUNTS, 0))
     family = [member for root in evidences for member in root.family() if member.summary and member.saga.locks]
     detached_ids = {child.saga_id for root in evidences for child in _detached_children(root)}
+
     for waiter in family:
         summary = waiter.summary
         if summary.purged or not (_waited_s(summary) > 0 or _is_refused(summary)):
             continue
+
         rivals = [other for other in family if other is not waiter and other.saga.locks & waiter.saga.locks]
         met = _met_by(waiter, rivals, scenario)
         met["detached_child"] = waiter.saga_id in detached_ids
@@ -197,11 +203,13 @@ def _met_by(waiter, rivals, scenario):
     summary = waiter.summary
     waited_s = _waited_s(summary)
     end_s = summary.created_at_s + waited_s
+
     holders = [rival for rival in rivals if rival.summary.locked_at_s is not None]
     ahead = [rival for rival in holders if rival.summary.locked_at_s <= end_s]
     ahead = [rival for rival in ahead if rival.summary.ended_at_s > summary.created_at_s]
     incidents = {incident.kind for incident in scenario.incidents if incident.at_s < end_s}
     signals_s = [step.signal_s for step in saga.steps if step.form == "wait_for" and step.signal_s is not None]
+
     return {
         "waited": True,
         "granted": summary.locked_at_s is not None,

@@ -70,14 +70,17 @@ def judge(scenario, evidences, rows):
             relative.saga_id: visit(relative, sent_s, may_be_aborted=_may_abort(evidence, label))
             for label, relative in evidence.relatives.items()
         }
+
         is_paused = evidence.pause is not None
         causes = Causes(evidence.saga, scenario, is_paused=is_paused, is_relative=evidence.is_relative)
         rows = by_saga.pop(evidence.saga_id, [])
         oracle = Oracle(evidence, rows, causes, Relatives(evidence, below, causes), may_be_aborted=may_be_aborted)
+
         if evidence.finished or not evidence.is_relative:
             found.extend(Violation(rule, evidence.saga_id, message) for rule, message in oracle.check())
         if evidence.saga.locks and evidence.finished and evidence.summary:
             contenders.append(Contender(evidence, oracle.work(), causes, sent_s))
+
         rerun = None
         if evidence.rerun:
             rerun = visit(evidence.rerun, evidence.rerun.saga.start_s, may_be_aborted=may_abort_rerun(evidence))
@@ -141,12 +144,14 @@ class Oracle:
         rows = [row for row in self._all_rows if row.step == name]
         if step.form == "undo_only":  # the client did that work before the start
             rows = [row for row in rows if row.kind != "do"]
+
         if not any(fault.kind in ("late", "duplicate") for fault in step.faults):
             prompt = rows
         elif self._is_unordered(step, name):
             prompt = []
         else:
             prompt = [row for row in rows if row.kind in ("do", "undo")]
+
         own = Work([row.time_s for row in rows], [row.time_s for row in prompt])
         return Work.joined([own, *self._relatives.work_of(name)])
 
@@ -158,6 +163,7 @@ class Oracle:
         if self._summary is None:
             began = self._all_rows or self._evidence.outcomes or not self._causes.can_go_idle()
             return [("lost-saga", "the coordinator does not know it")] if began else []
+
         found = [*self._check_replies(), *self._check_requests(), *self._check_rollback(), *self._check_letters()]
         found += self._check_refused_aborts()
         for step in self._saga.steps:
@@ -166,6 +172,7 @@ class Oracle:
                 found += [*self._check_timing(step, name), *self._check_order(step, name)]
                 found += [*self._check_attempts(step, name), *self._check_deferred_undo(step, name)]
             found += [*self._check_flow(step), *self._check_timer(step), *self._check_ignored_signals(step)]
+
         found += [*self._check_restore(), *self._check_retention(), *self._relatives.check(self._rows)]
         return [*found, *self._check_step_replies(), *self._check_unproven(), *self._check_unclaimed()]
 
@@ -273,6 +280,7 @@ class Oracle:
             return
         if step.continues and not self._causes.can_miss_signal(step):
             yield "timed-out-without-cause", f"step {step.name} did not take its signal"
+
         earlier = [(each, name) for each in self._dependencies(step) for name in each.names]
         settled = [name for each, name in earlier if not (self._is_unordered(each, name) or self._was("resolve", name))]
         began_s = max([self._saga.start_s, *(row.time_s for name in settled for row in self._of(name, "do")[:1])])
@@ -280,6 +288,7 @@ class Oracle:
             began_s = max([began_s, *(row.time_s for row in self._of(step.reads, "seen")[:1])])
         elif step.until:
             began_s = self._evidence.started_s
+
         later = [name for each in self._saga.steps if step in self._dependencies(each) for name in each.names]
         events = [*self._evidence.outcomes, *(row for name in later for row in self._calls_of(name))]
         took_s = min((each.time_s for each in events), default=math.inf) - began_s
@@ -295,8 +304,10 @@ class Oracle:
         """S3 and S4: each due effect exists exactly once, no other remains, and nothing is undone that was not done."""
         if step.form in READ_FORMS and not (step.child and self._committed):
             return
+
         done, undone, live = self._of(name, "do"), self._of(name, "undo"), live_tickets(self._rows[name])
         state, counts = self._summary.state, f"step {name} was done {len(done)} and undone {len(undone)} times"
+
         outlives_key = (step.window_s and "force" in self._evidence.accepted) or self._causes.can_misjudge_window(step)
         is_deleted = step.conflicts and step.codes == "already_done" and undone  # which frees the resource's name
         may_repeat = (step.guard in UNGUARDED and not step.child) or step.form == "effect" or outlives_key or is_deleted
@@ -304,12 +315,14 @@ class Oracle:
         by_hand = sum(row.detail == BY_HAND for row in undone) if step.form == "effect" else 0
         if len(done) - by_hand > 1 and not (is_excused and may_repeat):
             yield "duplicated", counts
+
         tickets = [row.ticket for row in undone]
         is_unmatched = len(set(tickets)) < len(tickets) or not set(tickets) <= {row.ticket for row in done}
         if is_unmatched and not (is_excused and step.guard in UNGUARDED):
             yield "undo-without-effect", counts
         if self._committed and len(undone) > by_hand:
             yield "undone-but-committed", counts
+
         due = self._is_due(step, name) if self._committed or step.form == "on_compensated" else False
         if due and not live:
             yield "missing-effect", f"the saga is {state}, but {counts}"
@@ -323,9 +336,11 @@ class Oracle:
             return
         if any(row.time_s > told.time_s for row in self._changes(name) for told in self._evidence.outcomes):
             yield "told-too-early", f"step {name} changed after a client was told {self._summary.state}"
+
         latest_s = self._saga.start_s + self._summary.failure_s + self._causes.longest_undo_wait_s(step)
         if late := [row for row in self._of(name, "undo") if row.time_s > latest_s]:
             yield "undo-held-up", f"step {name} was undone at {late[0].time_s:.0f} s instead of {latest_s:.0f} s"
+
         for other in step.names[: step.names.index(name)] if step.concurrency == 1 else ():
             if _precedes(self._start_of(name, "do"), self._of(other, "do")) and not self._is_unordered(step, other):
                 yield "out-of-order", f"item {name} ran before {other}"
@@ -335,6 +350,7 @@ class Oracle:
         reasons = {letter.reason for letter in self._summary.letters}
         if self._is_unordered(step, name) or reasons & {"TERMINATED", "LATE_REPORT"}:
             return
+
         keeps_order = self._saga.policy == "HALT" or not (reasons or self._causes.can_stall_undo(step))
         for earlier in self._dependencies(step):
             for other in (each for each in earlier.names if not self._is_unordered(earlier, each)):
@@ -385,8 +401,10 @@ class Oracle:
             yield "failed-without-cause", f"step {failed[0]} is reported as failed"
         if not _may_run(step) and rows:
             yield "skipped-step-called", f"the condition of step {step.name} is false"
+
         if not self._committed or not step.names or not self._is_due(step, step.names[0]):
             return
+
         never_succeeds = step.polls == NEVER or (step.behavior in ("reject", "decline") and step.attempts == "all")
         began = self._was("signal", step.name) if step.form == "wait_for" else rows or step.form == "sleep"
         if step.form in READ_FORMS and (never_succeeds or not began) and self._is_due(step, step.names[-1]):
@@ -439,6 +457,7 @@ class Oracle:
                 yield "false-reply", "a client was told that the saga is unproven"
             elif source and not told.purged and not self._are_tickets_of(source, told.output, complete=True):
                 yield "false-reply", f"the output is {told.output!r}"
+
         if self._committed and "abort" in evidence.accepted:
             yield "abort-ignored", "the saga is COMMITTED after an accepted abort"
         if self._committed and self._saga.runs and not evidence.committers:
@@ -463,6 +482,7 @@ class Oracle:
         for name, ticket in evidence.responses:
             if not ticket or not self._are_tickets_of(self._saga.step(name), ticket, complete=False):
                 yield "false-reply", f"a client got the response {ticket!r} from step {name}"
+
         for name in sorted(evidence.rejections):
             step = self._saga.step(name)
             if self._of(name, "do") and not (self._is_excused(step) or self._was("resolve", name)):
@@ -485,11 +505,13 @@ class Oracle:
         pause, summary, left_s = self._evidence.pause, self._summary, self._evidence.client_left_s
         if pause is None:
             return
+
         calls = [row for row in self._all_rows if row.kind == "seen" and row.detail != "block"]
         if any(pause.stopped_s + LONGEST_DELAY_S < row.time_s < pause.released_s for row in calls):
             yield "ran-while-paused", "a participant got a call before the hold was released"
         if not summary.unproven:
             yield "restored-but-proven", f"the saga was {pause.state} at the backup, and is {summary.state}"
+
         is_gone = left_s is not None and left_s + 1 < pause.stopped_s
         if is_gone and not pause.failure_reason and summary.failure_reason in ("IDLE_TIMEOUT", "TIMED_OUT"):
             yield "healthy-rolled-back", f"{summary.failure_reason} rolled a restored saga back without its client"
@@ -520,6 +542,7 @@ class Oracle:
             "SagaNotFoundError": any(run.attach == "join" for run in saga.runs),
             "StepNameInUseError": any(each.caller == "twice" and self._causes.can_expire(each) for each in saga.steps),
         }
+
         for name, message in self._evidence.errors:
             if not permitted.get(name):
                 yield f"client-error:{name}", message
@@ -528,6 +551,7 @@ class Oracle:
         """S12: a saga rolls back only for a cause that its scenario contains."""
         if self._committed:
             return
+
         saga, summary, evidence, causes = self._saga, self._summary, self._evidence, self._causes
         gave_up = evidence.rejections or evidence.errors or any(run.ending or run.interrupt for run in saga.runs)
         effect_fails = any(step.form == "effect" and (step.behavior or step.caller) for step in saga.steps)
@@ -535,6 +559,7 @@ class Oracle:
         drops_steps = any(run.resume == "rerun" and (abandons or run.skips != run.keeps) for run in saga.runs)
         impatient = any(run.impatient for run in saga.runs)
         is_aborted = "abort" in evidence.accepted or self._may_be_aborted
+
         has_cause = {
             "ABORTED": is_aborted or gave_up or effect_fails or drops_steps,
             "TERMINATED": "terminate" in evidence.accepted,
@@ -544,6 +569,7 @@ class Oracle:
         }.get(summary.failure_reason)
         if summary.failure_step:
             has_cause = self._can_roll_back(saga.step(summary.failure_step))
+
         if not has_cause:
             yield "healthy-rolled-back", f"the failure is {summary.failure_reason} at step {summary.failure_step!r}"
 
@@ -563,6 +589,7 @@ class Oracle:
             return False
         if step.is_timer:
             return step.behavior == "decline" and not step.best_effort and reason == "SIGNAL_REJECTED"
+
         ran_in_time = self._of(step.name, "do") and all(name != "TimeoutError" for name, _ in self._evidence.errors)
         if step.form == "effect" and ran_in_time and reason == "OUTCOME_UNKNOWN":
             return self._causes.can_miss_report(step)
@@ -586,6 +613,7 @@ class Oracle:
                 has_cause = self._relatives.was_refused(letter) or self._reads_waived_step(step)
             else:
                 has_cause = step is not None and (causes.can_park(step) or self._reads_waived_step(step))
+
             if not has_cause:
                 yield "letter-without-cause", str(letter)
             elif step and letter.reason == "OUTCOME_UNKNOWN" and not (self._rows[letter.step] or causes.can_hide(step)):

@@ -133,12 +133,14 @@ class Database:
     def __init__(self, participant, now, path=None):
         self.participant, self.now, self.upgraded = participant, now, False
         self.second_instance, self.epoch_s = set(), 0
+
         if path is None:
             self.engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
         else:
             self.engine = create_engine(f"sqlite:///{path}", connect_args={"timeout": 30}, max_overflow=32)
             event.listen(self.engine, "connect", _survive_kills)
         self.sessions = sessionmaker(self.engine)
+
         with self.transaction() as connection:
             barrier.TABLES.create_all(connection)
             connection.exec_driver_sql(f"CREATE TABLE IF NOT EXISTS row ({', '.join(Row._fields)})")
@@ -224,6 +226,7 @@ class Handlers:
         with self._guarded(session) as (connection, _):
             with self._account(connection) as account:
                 receipt = self._apply(account, work, behavior)
+
             if behavior == "fail":
                 raise RuntimeError("the handler failed after its work")
             if work.script.codes == "removed" and call.attempt == 1:
@@ -233,17 +236,20 @@ class Handlers:
     def undo(self, undo, *, has_response, session=None, needs_ticket=False):
         call, script = self._arrive(undo.script, undo.action_key, undo.item), undo.script
         behavior = script.undo_behavior if call.attempt <= script.undo_attempts else ""
+
         with self._guarded(session) as (connection, effect):
             if behavior == "reject" and call.attempt % 2 == 0:  # either counts as a refusal
                 raise WiringFault("as scripted", code=grpc.StatusCode.PERMISSION_DENIED)
             _refuse(behavior)
             if needs_ticket and not undo.ticket:
                 return  # like `DELETE ... WHERE id = ''`
+
             admitted = connection is not None and call.action_target == "same"
             trusted = has_response or admitted or (effect is not None and effect.action is barrier.EffectState.DONE)
             with self._account(connection) as account:
                 reverse = partial(self._reverse, account, undo, trusted=trusted)
                 found = reverse() if connection is None else barrier.before_commit(lambda _: reverse())
+
             if behavior == "fail":
                 raise RuntimeError("the compensation failed after its work")
             if not found and self._guard in ("key", *UNGUARDED):
@@ -265,6 +271,7 @@ class Handlers:
         self._arrive(query.script, query.action_key)
         if self._guard == "barrier":
             return barrier.lookup(self._database.sessions, self._receipt)
+
         with barrier.effect(self._database.sessions) if self._guard == "provider" else nullcontext():
             with self._account() as account:
                 done = account.rows("do")
@@ -341,10 +348,12 @@ class Handlers:
             done = [row for row in done if self._database.now() < row.time_s + script.memory_s]
         if script.is_resource and not account.live():
             done = []
+
         if done and script.conflicts:
             raise Rejected("this key was used", code=grpc.StatusCode.ALREADY_EXISTS)
         if done:
             return Receipt(done[0].ticket)
+
         if self._guard == "provider" and account.rows("void"):
             raise Rejected("this key was voided", sealed=True)
         _refuse(behavior, sealed=self._guard == "provider" and script.attempts == "all")
@@ -451,9 +460,11 @@ def service_of(database, guard, *, declares=False, has_limits=False):
         find=service.step(function("find", handlers.find, Query, returns=Receipt)),
         read=service.step(function("read", handlers.read, Work, returns=Receipt), concurrency=2, rate=500),
     )
+
     if guard in HANDLER_GUARDS:  # only these, because every method takes time to register
         steps.page = service.step(function("page", handlers.page, Page, returns=None))
         steps.schedule = service.step(function("schedule", handlers.schedule, Timing, returns=Timing))
+
     steps.do.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
     steps.do_findable.compensate(function("compensate", compensate, Work, Receipt | None, *session, returns=None))
     if not is_transaction:

@@ -62,6 +62,7 @@ class Relatives:
             began_s = min((row.time_s for row in oracle.calls()), default=math.inf)
             row = Row("", self._evidence.saga_id, name, f"{kind} began", child.saga_id, "", began_s)
             rows.append(row)
+
             if self._is_detached(name):
                 rows.append(row._replace(kind="do", time_s=-math.inf))
             elif role == "action":
@@ -118,6 +119,7 @@ class Relatives:
         evidence = self._evidence
         if evidence.committed or "terminate" in evidence.accepted or self._saga.step(name).form == "on_compensated":
             return
+
         calls = [row for row in self._oracles[child.saga_id].calls() if row.detail == "action 1"]
         for step in (each for each in child.saga.steps if each.form != "on_compensated"):
             began_s = min((row.time_s for row in calls if row.step in step.names), default=-math.inf)
@@ -133,6 +135,7 @@ class Relatives:
             step = self._saga.step(name)
             if not step.child or not evidence.accepted.isdisjoint({"terminate", f"waive:{step.reads}"}):
                 continue
+
             reasons = [c.summary.failure_reason for c in evidence.started_by(name, "action") if not c.committed]
             if step.detached or not reasons:
                 yield "failed-without-cause", f"step {name} failed, but it has no child that rolled back"
@@ -145,6 +148,7 @@ class Relatives:
         handlers, notified = evidence.started_by("", "notice"), []
         if self._saga.handler and len(handlers) < len(evidence.letters):
             yield "notice-missing", f"{len(evidence.letters)} dead letters started {len(handlers)} handlers"
+
         for handler in handlers:
             calls = self._oracles[handler.saga_id].calls()
             notices = {(row.ticket, row.detail) for row in calls if (row.step, row.kind) == (HANDLER, "notice")}
@@ -152,6 +156,7 @@ class Relatives:
             for letter_id, text in sorted(notices):
                 if len(notices) > 1 or not self._is_true(letter_id, text):
                     yield "wrong-notice", f"{handler.saga_id} was told {text!r} of dead letter {letter_id}"
+
         if len(set(notified)) < len(notified):
             yield "wrong-notice", "two handlers were told of the same dead letter"
 

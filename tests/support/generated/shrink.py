@@ -19,6 +19,7 @@ def shrink(scenario, fails):
         candidates = [each for each in _simpler(scenario) if _is_valid(each)]
         if trials - last_change >= len(candidates):
             break
+
         position %= len(candidates)
         trials += 1
         if fails(candidates[position]):

@@ -50,8 +50,10 @@ def faulty(fault: Fault) -> type[sqlite3.Connection]:
             if fault.before:
                 fault.before -= 1
                 raise sqlite3.OperationalError("planted: not committed")
+
             super().commit()
             fault.commits += 1
+
             if fault.after:
                 fault.after -= 1
                 if not fault.after:

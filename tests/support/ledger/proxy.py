@@ -36,6 +36,7 @@ class PostgresProxy:
         server = await asyncio.start_server(proxy._accept, "127.0.0.1", 0)
         through = proxy._target.set(host="127.0.0.1", port=server.sockets[0].getsockname()[1])
         proxy.url = through.render_as_string(hide_password=False)
+
         try:
             yield proxy
         finally:

@@ -121,6 +121,7 @@ def full(saga_id: str) -> Saga:
         metadata=(("tried", "private-failure"),),
         time=after(5),
     )
+
     attempts = (
         Attempt(number=1, node=NODE, start_time=after(1), end_time=after(2), status_code="", outcome=Outcome.UNKNOWN),
         Attempt(number=2, node=NodeId('node "2"'), start_time=after(3)),
@@ -152,10 +153,12 @@ def full(saga_id: str) -> Saga:
         event_id='event "größe"',
     )
     undo = replace(intent("reserve"), direction=Direction.COMPENSATION)
+
     letters = (
         _letter(saga_id, 1, StepName("reserve"), Direction.ACTION, after(7)),
         _letter(saga_id, 2, None, None, None),
     )
+
     return replace(
         saga(saga_id),
         state=SagaState.COMPENSATION_FAILED,

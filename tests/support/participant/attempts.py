@@ -131,6 +131,7 @@ class Caller:
         """Wait for a slot. Like the engine, it also polls for new instances."""
         now = asyncio.get_running_loop().time
         began_s, found = now(), self.reserve(request)
+
         self._waiting[request.participant] += 1
         try:
             while isinstance(found, Full):

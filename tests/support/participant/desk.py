@@ -89,9 +89,11 @@ class BlockingServer:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "full", ((headers.EXECUTED, "no"), (headers.FULL, "rate")))
         if self.full:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "full", ((headers.EXECUTED, "no"), *self.full))
+
         metadata = {key: value for key, value in context.invocation_metadata() or ()}  # noqa: C416 - `dict` would take it for a mapping
         self.begun.append(str(metadata["amends-saga-id"]))
         self.peers[context.peer()] += 1
+
         self.at_once += 1
         self.most_at_once = max(self.most_at_once, self.at_once)
         try:
@@ -120,6 +122,7 @@ async def listening(desk: BlockingServer, credentials=None) -> AsyncGenerator[Bl
     address = desk.address or "127.0.0.1:0"
     port = server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
     desk.address = f"127.0.0.1:{port}"
+
     await server.start()
     try:
         yield desk

@@ -43,6 +43,7 @@ class Registry(RegistryServiceServicer):
         if self.refusal is not None:
             code, message, reason = self.refusal
             await context.abort(code, message, (("grpc-status-details-bin", _details(code, message, reason)),))
+
         response = RegisterParticipantResponse()
         response.lease_timeout.FromTimedelta(self._lease)
         return response

@@ -54,6 +54,7 @@ def as_step(
         "amends-direction": direction.upper(),
         "amends-attempt": str(attempt),
     }
+
     if direction != "action":
         metadata["amends-action-key"] = action_key
         metadata["amends-action-key-uuid"] = str(key_uuid(ledger, action_key))

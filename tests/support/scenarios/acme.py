@@ -71,11 +71,13 @@ async def acme(folder: Path, *arguments: str) -> AsyncGenerator[Acme]:
     data.mkdir(exist_ok=True)
     command = ["tests.support.scenarios.acme_server", "--port", "{port}", "--data", str(data), *arguments]
     process = Process(command, {}, folder / "acme.log", forked=True)
+
     try:
         await process.start()
         yield Acme(process, data)
     finally:
         await process.stop()
+
     assert "Traceback" not in process.log_text(), process.log_text()
 
 

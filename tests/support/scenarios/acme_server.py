@@ -55,9 +55,11 @@ class Charges(charges_pb2_grpc.ChargeServiceServicer):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "we are very sorry")
         if self._read(request.request_id) is not None:
             await context.abort(grpc.StatusCode.ALREADY_EXISTS, "this request was served before")
+
         charge = Charge(charge_id=f"ch-{request.request_id[:8]}", price=request.price)
         charge.create_time.GetCurrentTime()
         self._write(request.request_id, charge)
+
         if request.account == "lost-answer":
             await asyncio.Event().wait()
         return charge
@@ -101,6 +103,7 @@ async def serve(arguments: argparse.Namespace) -> None:
     if not arguments.silent:
         names = (SERVICE, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
+
     address = f"127.0.0.1:{arguments.port}"
     if arguments.certificate:
         pair = (arguments.key.read_bytes(), arguments.certificate.read_bytes())
@@ -109,10 +112,12 @@ async def serve(arguments: argparse.Namespace) -> None:
         port = server.add_secure_port(address, secured)
     else:
         port = server.add_insecure_port(address)
+
     await server.start()
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     print(f"listening on 127.0.0.1:{port}", flush=True)  # noqa: T201 - the parent waits for this line.
+
     await stopping.wait()
     await server.stop(0)
 
@@ -120,6 +125,7 @@ async def serve(arguments: argparse.Namespace) -> None:
 def main() -> None:
     if any(name.split(".")[0] in ("amends", "amends_coordinator") for name in sys.modules):
         raise AssertionError("a third party knows nothing of us")
+
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--port", type=int, default=0)
     parser.add_argument("--data", type=Path, required=True, help="where its charges are")
@@ -128,6 +134,7 @@ def main() -> None:
     parser.add_argument("--key", type=Path, help="and this key")
     parser.add_argument("--client-ca", type=Path, help="and demand a certificate by this authority")
     parser.add_argument("--expect", action="append", default=[], metavar="KEY=VALUE", help="metadata of every call")
+
     asyncio.run(serve(parser.parse_args()))
 
 

@@ -52,12 +52,15 @@ async def survey() -> None:
 async def activate(saga: RunningSaga, *, is_cancelled: bool = False) -> None:
     cancellation = asyncio.create_task(saga.receive(cancel))
     await saga.call(reserve("number"))
+
     with suppress(StepFailed):
         async with saga.savepoint():
             await saga.call("extra", reserve("second card"))
             await saga.call("gold", reserve("gold number"))
+
     with suppress(StepFailed):
         await saga.try_call(survey(), retry=BRIEFLY)
+
     if is_cancelled:
         raise Rejected("the customer has left", reason="LEFT")
 

@@ -38,12 +38,15 @@ async def backlog(folder, **settings):
     ) as coordinator:
         server, client = ParticipantServer("mail", coordinator=coordinator.address, stop_grace_s=0), coordinator.client
         server.add(mail)
+
         async with server, asyncio.timeout(50):
             await server.announced()
             await client.run(MAIL, Letter(), saga_id="sent")
+
             await client.start(MAIL, Letter(), saga_id=HEAD)
             while not any(each.waits_for for each in (await client.get(HEAD)).intents):
                 await pause()
+
             await asyncio.gather(*(client.start(MAIL, Letter(), saga_id=f"mail-{n}") for n in range(1, BACKLOG - 1)))
             await client.start(MAIL, Letter(), saga_id=TAIL)
             yield coordinator

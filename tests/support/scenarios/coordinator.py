@@ -85,9 +85,11 @@ async def in_process_coordinator(data: Path, **given: object) -> AsyncGenerator[
         "connect_gate_s": 0.2,
         "stop_grace_s": 1,
     }
+
     faults, loop = LoopErrors(), asyncio.get_running_loop()
     outer = loop.get_exception_handler()
     loop.set_exception_handler(faults.record)
+
     stopping, ready = asyncio.Event(), asyncio.Queue[str]()
     serving = asyncio.create_task(serve(Settings.load(**(quick | given)), ready=ready.put_nowait, stopping=stopping))
     try:
@@ -105,6 +107,7 @@ async def in_process_coordinator(data: Path, **given: object) -> AsyncGenerator[
         await asyncio.wait_for(serving, STOP_BOUND_S)
         if outer is not None:  # Another coordinator may still run on this loop.
             loop.set_exception_handler(outer)
+
     assert not faults.reports, f"asyncio reported errors: {faults.reports}"
 
 

@@ -99,10 +99,12 @@ async def _serve_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     with suppress(TimeoutError):
         await asyncio.wait_for(asyncio.Event().wait(), response.late_s)
     writer.write(_frame(SETTINGS, 0, 0))
+
     while True:
         head = await reader.readexactly(9)
         payload = await reader.readexactly(int.from_bytes(head[:3], "big"))
         kind, flags, stream = head[3], head[4], int.from_bytes(head[5:9], "big")
+
         if kind == SETTINGS and not flags & ACKNOWLEDGED:
             writer.write(_frame(SETTINGS, ACKNOWLEDGED, 0))
         elif kind == PING and not flags & ACKNOWLEDGED:

@@ -38,6 +38,7 @@ def verify(saga: saga_pb2.Saga, journal: Journal, definition: Saga[Any, Any] | N
     entries = [entry for entry in journal.read() if entry.saga_id == saga.saga_id]
     done = [entry for entry in entries if entry.event == "effect" and entry.direction == "action"]
     undone = [entry for entry in entries if entry.event == "effect" and entry.direction == "compensation"]
+
     _undone_in_order(done, undone, _ancestors(saga, definition), _passed_over(saga, definition))
     if saga.state == saga_pb2.Saga.STATE_COMMITTED:
         _committed(saga, done, undone, _read_only(definition))
@@ -45,6 +46,7 @@ def verify(saga: saga_pb2.Saga, journal: Journal, definition: Saga[Any, Any] | N
         _compensated(saga, done, undone)
     else:
         _unfinished(saga, done, undone)
+
     _one_key_each(entries)
     _never_two_at_once(entries)
     _no_undo_beside_an_action(saga, entries)
@@ -153,6 +155,7 @@ def _no_undo_beside_an_action(saga: saga_pb2.Saga, entries: list[Entry]) -> None
     }
     undos = [entry.time_s for entry in entries if (entry.event, entry.direction) == ("begin", "compensation")]
     begun = {(entry.key, entry.attempt): entry.time_s for entry in entries if entry.event == "begin"}
+
     for entry in entries:
         if entry.event != "end" or entry.direction == "compensation" or entry.outcome in UNANSWERED:
             continue

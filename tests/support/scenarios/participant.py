@@ -16,11 +16,13 @@ async def serve(coordinator: str, port: int, data: Path) -> None:
     server = ParticipantServer("steps", coordinator=coordinator, port=port)
     server.add(ScriptedSteps(Journal(data / "journal.jsonl"), data / "script.json"))
     await server.start()
+
     # Scripts count attempts, so none may go unsent. A restart does not wait, because the coordinator may be down.
     started_before = data / f"announced-{server.port}"
     if not started_before.exists():
         await server.announced()
         started_before.touch()
+
     print(f"listening on 127.0.0.1:{server.port}", flush=True)  # noqa: T201 - the parent waits for this line.
     await server.serve()
 

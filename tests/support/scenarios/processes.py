@@ -69,6 +69,7 @@ class Process:
         arguments = [argument.replace("{port}", str(self.port)) for argument in self._arguments]
         settings = {key: value.replace("{port}", str(self.port)) for key, value in self._environment.items()}
         environment = {**os.environ, **settings}
+
         with self._log.open("ab") as log:
             if self._forked and not settings.get("PYTHONPATH"):  # An earlier release has other modules to preload.
                 self._process = await fork(*arguments, environment=environment, stderr=log.fileno())
@@ -76,6 +77,7 @@ class Process:
                 self._process = await asyncio.create_subprocess_exec(
                     *self._program, *arguments, env=environment, stdout=asyncio.subprocess.PIPE, stderr=log
                 )
+
         try:
             self.port = await asyncio.wait_for(self._listening(self._process), START_BOUND_S)
         except BaseException:

@@ -148,6 +148,7 @@ async def served(
             method: grpc.unary_unary_rpc_method_handler(steps.handler(service, method)) for method in sorted(GOOD)
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
+
     steps.address = f"127.0.0.1:{server.add_insecure_port(f'127.0.0.1:{port}')}"
     await server.start()
     try:

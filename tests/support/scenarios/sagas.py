@@ -56,11 +56,13 @@ def steps(
     saga: ScenarioSaga = Saga(
         "-".join(("scenario", *names)), input=ScenarioInput, output=ScenarioOutput, timeout=timeout
     )
+
     last = None
     for name in names:
         last = saga.step(name, Do(name=name, amount=saga.input.amount), timeout=attempt_timeout, retry=retry)
         undo = Undo(name=name) if by_key else Undo(effect_id=last.response.effect_id, name=name)
         last.compensated_by(undo, by_key=by_key, timeout=attempt_timeout, retry=undo_retry)
+
     if last is None:
         raise AssertionError("a saga has steps")
     saga.output(ScenarioOutput)(effect_id=last.response.effect_id)

@@ -59,6 +59,7 @@ class SharedCoordinators(AsyncExitStack):
         key = (postgresql, *sorted(settings.items()))
         if key not in self._running:
             self._running[key] = await self._start(postgresql, settings)
+
         operator = OperatorClient(self._running[key], f"s-{next(self._numbers)}")
         try:
             yield operator

@@ -74,6 +74,7 @@ class ScriptedSteps(StepServiceServicer):
         """Run the scripted behaviour, recording the call's start and end."""
         step = current_step()
         self._write("begin", name, step, deadline_left_s=step.time_remaining())
+
         outcome = "cancelled"
         try:
             effect_id = await self._play(name, step, context, undone)
@@ -100,6 +101,7 @@ class ScriptedSteps(StepServiceServicer):
                 raise ValueError("secret internal detail")
             case _:
                 pass
+
         effect_id = self._take_effect(name, step, undone)
         await self._answer_late(behaviour, step)
         return effect_id

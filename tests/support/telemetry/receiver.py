@@ -107,10 +107,12 @@ def http_endpoint(sink: Receiver):
             requests[self.path] = self.headers
             body = self.rfile.read(int(self.headers["content-length"]))
             body = gzip.decompress(body) if self.headers["content-encoding"] == "gzip" else body
+
             if self.path.endswith("traces"):
                 sink.add_spans(ExportTraceServiceRequest.FromString(body))
             else:
                 sink._take_metrics(ExportMetricsServiceRequest.FromString(body))
+
             self.send_response_only(200)
             self.end_headers()
 

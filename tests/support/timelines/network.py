@@ -100,6 +100,7 @@ class Network:
         pairs = tuple((key, value) for key, value in context.invocation_metadata() or () if key != "user-agent")
         metadata = {key: value for key, value in pairs if isinstance(value, str)}
         self.journal.write(entry("begin", metadata, deadline_left_s=context.time_remaining()))
+
         outcome = "no answer"
         try:
             response = await self._apply_fate(_Packet(method, pairs, request), metadata, context)
@@ -118,6 +119,7 @@ class Network:
         side = f"{metadata['amends-step']}/{metadata['amends-direction']}"
         fate = self._fate(packet.method, side)
         self.targets[side].add(metadata.get("amends-action-target", ""))
+
         if fate in (Fate.HELD, Fate.LATE, Fate.DOUBLED):
             self.held[side].append(packet)
         if fate in (Fate.LATE, Fate.DROPPED):
@@ -126,6 +128,7 @@ class Network:
             self._keep(asyncio.create_task(self._send_copy(packet)))
         if fate in (Fate.HELD, Fate.UNHEARD):
             await asyncio.Event().wait()
+
         answer, trailers = await self._send(packet, context.time_remaining())
         if fate is Fate.LOST:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "the connection broke")
@@ -184,6 +187,7 @@ async def between(journal: Journal, target: str) -> AsyncGenerator[Network]:
     methods = _AllMethods(network)
     server.add_generic_rpc_handlers((CallStreamHandler(methods.service, (), lambda: INSTANCE_ID), methods))
     network.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+
     await server.start()
     network.open()
     try:

@@ -87,9 +87,11 @@ class BarrierStore:
     async def answer(self, asked: ReceivedCall, work: Callable[[], Awaitable[Result]]) -> Result:
         if asked.direction == "lookup":
             return self._find(asked)
+
         row = self.rows.get(asked.key)
         if row is not None:
             return _repeated(row, asked)
+
         if asked.direction == "compensation" and asked.target == "same":
             action = self.rows.setdefault(asked.action_key, Row(KeyState.CLOSED))
             if action.standing is KeyState.RUNNING:
@@ -109,6 +111,7 @@ class BarrierStore:
         except BaseException:
             del self.rows[asked.key]  # rolled back: as if it had never come
             raise
+
         if said.ok:
             row.standing = KeyState.DONE
         elif said.code is Code.FAILED_PRECONDITION and asked.direction == "action" and asked.kind in BEFORE_PIVOT:
@@ -154,11 +157,13 @@ class KeyStore:
             return RUNS
         if asked.direction == "compensation" and asked.target == "same" and asked.action_key not in self.done:
             return MISSING
+
         self.running.add(asked.key)
         try:
             said = await work()
         finally:
             self.running.discard(asked.key)
+
         if said.ok:
             self.done[asked.key] = said
         return said

@@ -165,10 +165,12 @@ async def killable_system(
         await process.start()
         async with grpc.aio.insecure_channel(process.address) as channel:
             await announce(registry_service_pb2_grpc.RegistryServiceStub(channel), network.address)
+
         client = await stack.enter_async_context(SagaClient(process.address, unavailable_timeout=BOUND))
         system = ProxiedSystem(client, participant, network, participant.journal)
         yield system, process
         await system.verify_unchanged()
+
     assert "Traceback" not in process.log_text(), process.log_text()
 
 

@@ -111,6 +111,7 @@ class Family:
                 await self._start_after_purge()
         except Exception:  # noqa: BLE001 - the oracle reports it
             self.error = traceback.format_exc()
+
         self.is_finished = True
 
     def forget(self):
@@ -133,6 +134,7 @@ class Family:
         by_filter = self.case.rerun == "by_filter"
         request = pb.RerunSagaRequest(saga_id=self.case.name, by_filter=by_filter, allow_unproven=True, **AUDIT)
         reply = await self._host.command("RerunSaga", request)
+
         events = self.records[self.case.name].events
         if isinstance(reply, grpc.aio.AioRpcError):
             events.add("rerun_refused")
@@ -165,12 +167,15 @@ class Family:
         for command in [each for each in self._unsent if _meets(saga, each.trigger)]:
             self._unsent.remove(command)
             commands.create_task(self._send(command, self.case.name if command.hits_root else saga_id))
+
         if "cancel" not in record.events and any(intent.step.startswith(CANCEL_PREFIX) for intent in saga.intents):
             record.events.add("cancel")
             commands.create_task(self._cancel(record))
+
         with suppress(SignalNotExpectedError, TimeoutError):
             async with asyncio.timeout(SIGNAL_BOUND_S):
                 await self._send_signals(saga)
+
         for letter in record.open_letters:
             await self._settle(letter, record)
 
@@ -268,6 +273,7 @@ class Family:
         resolves = self.case.operator in ("resolve", "by_hand")
         # A rollback repeats no action, and this one has no lookup.
         resolves |= record.saga.HasField("failure") and letter.method.endswith("/Authorize")
+
         if letter.reason in (DeadLetter.REASON_ABORT_TOO_LATE, DeadLetter.REASON_TIMED_OUT):
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED)
         elif letter.step == LAUNCH:

@@ -66,6 +66,7 @@ class FunctionDice(Dice):
             commands[:1] = [Request(self.choice(("abort", "terminate")), 0, "undoing", self.chance(0.5))]
         if self.theme == "terminate":
             commands.append(Request("terminate", 0, self.choice(TRIGGERS), self.chance(0.5)))
+
         rerun = self.maybe(1 if self.theme == "reruns" else 0.2, ("by_id", "by_id", "by_filter"))
         operator = self.choice(("retry", "force", "resolve", "resolve", "by_hand"))
         return Case(name, self.program(), tuple(commands), operator, rerun)
@@ -94,6 +95,7 @@ class FunctionDice(Dice):
                 deposit = Call(next(self._labels), "call", flaw=self.maybe(0.2 * self.trouble, ("stuck",)))
                 rest = (syntax.Series((deposit,), rest, compensations=int(not self.is_repeatable)),)
             body += rest
+
         parents = ("step", "pivot") + ("declined",) * scope.may_reject
         return Program(body, definition, self.maybe(0.2, parents))
 
@@ -155,11 +157,13 @@ class FunctionDice(Dice):
             return self._wait(scope)
         if not scope.is_caught and self.chance(0.05 * self.trouble):
             return syntax.Bug()
+
         is_rejected = scope.may_reject and self.chance(0.35 if scope.is_caught else 0.05)
         forms = ("call",) * 5 + ("read", "mail") + ("stamp", "stamp") * (not self.is_repeatable)
         call = self._call(self.choice(forms), is_rejected=is_rejected)
         if call.form == "mail" and call.flaw == "lost" and not scope.may_reject:
             call = replace(call, flaw="")
+
         if not scope.is_async or call.edit:
             return call
 

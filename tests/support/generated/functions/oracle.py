@@ -91,6 +91,7 @@ def _judge_family(family, rows_by_saga, has_faults):
     unjudged = {*family.records, *(saga_id for saga_id in rows_by_saga if saga_id.partition("~")[0] == name)}
     roots = [record for record in family.records.values() if not record.saga.parent_saga_id]
     queue = [(record, family.case.program, FIRST_VALUE) for record in roots]
+
     while queue:
         record, program, value = queue.pop()
         saga_id = record.saga.saga_id
@@ -99,6 +100,7 @@ def _judge_family(family, rows_by_saga, has_faults):
         yield from (Violation("wrong-answer", saga_id, text) for text in _check_answers(record))
         queue += oracle.expected_children()
         unjudged.remove(saga_id)
+
     yield from (Violation("wrong-effect", saga_id, "no program starts this saga") for saga_id in sorted(unjudged))
     yield from (Violation(rule, name, text) for rule, text in _check_rerun(family))
 
@@ -145,6 +147,7 @@ def _lock_overlaps(families, rows):
         if record.saga.definition_name == "locked"
     }
     undone = {(row.saga_id, row.step) for row in rows if row.kind == "undo"}
+
     writers = defaultdict(list)
     for row in rows:
         account, state = holders.get(row.saga_id, (None, None))
@@ -196,6 +199,7 @@ class _SagaOracle:
         yield from self._check_cancellation()
         yield from self._check_stamps()
         yield from self._check_savepoints()
+
         for position, row in enumerate(self._rows):
             if row.kind == "told":
                 yield from self._check_no_effect_left(row, position)
@@ -291,6 +295,7 @@ class _SagaOracle:
                 "wrong-outcome",
                 f"it returned {output} instead of {self._reference.output or self._reference.reasons}",
             )
+
         unwanted = self._with_row("unwanted") | self._reference.failed | self._reference.discarded.keys()
         if rolled_back := (self._undone - (unwanted & self._done)) | (self._done & self._notices):
             yield "effect-lost", f"it committed, but ran the rollback of {sorted(rolled_back)}"
@@ -327,6 +332,7 @@ class _SagaOracle:
             # `compensate` keeps the order only among the steps of one name, and a savepoint among its own.
             series = self._reference.series.get(first.step) or self._reference.discarded.get(first.step, ())
             is_overridden |= first.step in unwanted and second.step not in series
+
             is_earlier = second.step in self._steps and first.step in self._steps[second.step].after
             if second.kind == "undo" and (first.kind == "do" or (is_earlier and not is_overridden)):
                 yield "wrong-order", f"the rollback reached {first.step} before {second.step}"
@@ -352,6 +358,7 @@ class _SagaOracle:
             "TERMINATED": "terminate" in self._record.events,
             "TIMED_OUT": self._saga.definition_name == "short" and age_s >= SHORT_TIMEOUT_S,
         }
+
         # If the barrier's lookup confirms a resolution, the step fails with the error of its last attempt.
         for reason in ("RESOLVED_DID_NOT_HAPPEN", "UNAVAILABLE", "DEADLINE_EXCEEDED"):
             causes[reason] = failure.step in self._record.skipped

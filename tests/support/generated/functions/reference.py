@@ -100,6 +100,7 @@ class Reference:
             is_final = any(self.steps[name].statement.form in ("pivot", "retriable") for name in path.done)
             if (is_final or "RESOLVED_DID_NOT_HAPPEN" in self.reasons) and not isinstance(rejection, _DeclinedError):
                 self.run_errors.add("FUNCTION_RAISED")  # It cannot roll back past its point of no return.
+
         self.required = path.done
         self.statuses = path.statuses
 
@@ -158,12 +159,14 @@ class Reference:
             self.series[name] = steps
             if series.cancels and name in self._rejected and name not in self._children:
                 self._withdrawn.add(name)
+
             branch = replace(path) if series.overlaps else path
             with suppress(_RejectedError):
                 if isinstance(step, Child):
                     self._evaluate_child(step, branch, suffix)
                 else:
                     self._call(step, branch, name)
+
             if isinstance(step, Child) and name not in {*self._children, *self._withdrawn}:
                 raise _RejectedError
             done |= branch.done
@@ -206,6 +209,7 @@ class Reference:
         if name in self._supplied:
             path.value = syntax.OPERATOR_OUTPUT
             return
+
         if name not in self._children:
             raise _RejectedError
         if child.form != "detached":
@@ -265,6 +269,7 @@ class Reference:
             raise error(*(reason for reasons in rejections for reason in reasons))
         if not all(rejections):
             raise _RejectedError
+
         path.value = mix(*(fork.value for fork in forks))
         path.statuses = frozenset(status for fork in forks for status in fork.statuses)
         for fork in forks:

@@ -456,6 +456,7 @@ class Interpreter:
         """Return the value after a savepoint. That of a failed one does not depend on how far it got."""
         self._is_in_savepoint = True
         value = mix(self._value, "undone")
+
         try:
             async with part:
                 await self._block(savepoint.body, suffix)
@@ -492,6 +493,7 @@ class Interpreter:
         await self._read(Task(f"{name}_ask_{receive.count}"))
         if receive.delay_s:
             await self._saga.sleep(name, timedelta(seconds=receive.delay_s))
+
         for number in range(receive.count):
             wait = self._saga.receive(UNSENT, QUESTION) if receive.replies else self._saga.wait_for(SIGNAL, Result)
             signal = await self._race(wait, f"{name}_{number}", "sleep" * receive.races)
@@ -557,6 +559,7 @@ class Interpreter:
                     self._catch(error)
                 elif error is not None:
                     raise error
+
         self._value = mix(*(fork._value for fork in forks))
 
     async def _run_cancellable(self, cancellable, suffix):
