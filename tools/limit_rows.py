@@ -91,10 +91,11 @@ ROWS = (
         "`TOO_MANY_STEPS`; the saga stays open",
     ),
     (
-        "Steps, waits and queued signals of a saga function",
+        "[Steps of a saga function](#steps-of-a-saga-function)",
         f"{client.MAX_STEPS:,}",
         "A signal gets `TOO_MANY_STEPS`; a step fails the run",
     ),
+    ("Patches of a saga function", f"{client.MAX_PATCHES:,}", "The run fails"),
     ("The `event_id` of a signal", f"{saga_service.EVENT_ID_LIMIT_BYTES} bytes", ""),
     ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
     ("Sagas that wait for one lock", "No limit", ""),
