@@ -44,7 +44,8 @@ def test_all_keys_are_parsed(tmp_path: Path) -> None:
     (tmp_path / "bank.binpb").write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
     (tmp_path / "participants.toml").write_text(WHOLE)
     bank, post = read_participants(str(tmp_path / "participants.toml"), payload_limit_bytes=LIMIT_BYTES)
-    assert (bank.participant, bank.services) == ("bank", ("acme.v1.ChargeService",))
+    assert bank.participant == "bank"
+    assert bank.services == ("acme.v1.ChargeService",)
     assert bank.descriptors == files_of(charges_pb2.DESCRIPTOR)
     assert bank.connection == StaticConnection(
         target="dns:///bank.example:443",
@@ -55,7 +56,9 @@ def test_all_keys_are_parsed(tmp_path: Path) -> None:
         token_file="bank-token",
         capacity=16,
     )
-    assert (post.participant, post.descriptors, post.services) == ("post", None, ())
+    assert post.participant == "post"
+    assert post.descriptors is None
+    assert post.services == ()
     assert post.connection == StaticConnection(target="127.0.0.1:7300")
 
 

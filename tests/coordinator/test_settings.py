@@ -25,11 +25,21 @@ def faults(**given: object) -> list[str]:
 
 def test_defaults() -> None:
     settings = Settings.load()
-    assert (settings.ledger_url, settings.host, settings.port) == ("sqlite:///amends.db", "127.0.0.1", 7070)
-    assert (settings.ledger_name, settings.lease_ttl_s, settings.heartbeat_interval_s) == ("default", 10, 2)
-    assert (settings.sweep_interval_s, settings.connect_gate_s, settings.participant_lease_s) == (1, 1, 30)
-    assert (settings.max_running_sagas, settings.payload_limit_bytes, settings.stop_grace_s) == (10_000, 2**20, 10)
-    assert (settings.log_level, settings.log_format, settings.insecure) == ("info", "console", False)
+    assert settings.ledger_url == "sqlite:///amends.db"
+    assert settings.host == "127.0.0.1"
+    assert settings.port == 7070
+    assert settings.ledger_name == "default"
+    assert settings.lease_ttl_s == 10
+    assert settings.heartbeat_interval_s == 2
+    assert settings.sweep_interval_s == 1
+    assert settings.connect_gate_s == 1
+    assert settings.participant_lease_s == 30
+    assert settings.max_running_sagas == 10_000
+    assert settings.payload_limit_bytes == 2**20
+    assert settings.stop_grace_s == 10
+    assert settings.log_level == "info"
+    assert settings.log_format == "console"
+    assert settings.insecure is False
 
 
 def test_overrides_take_precedence_over_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,4 +34,6 @@ SAMPLES = [
 @pytest.mark.parametrize("error", SAMPLES, ids=lambda error: type(error).__name__)
 def test_an_error_keeps_its_class_text_and_attributes(error):
     loaded = pickle.loads(pickle.dumps(error))  # noqa: S301 - this test wrote it
-    assert (type(loaded), str(loaded), vars(loaded)) == (type(error), str(error), vars(error))
+    assert type(loaded) is type(error)
+    assert str(loaded) == str(error)
+    assert vars(loaded) == vars(error)

@@ -57,7 +57,8 @@ def api_server(folder: Path) -> Iterator[ApiServer]:
     ):
 
         def is_ready() -> bool:
-            assert (etcd.poll(), server.poll()) == (None, None), log_file.read_text()
+            assert etcd.poll() is None, log_file.read_text()
+            assert server.poll() is None, log_file.read_text()
             try:
                 return http.get("/readyz").is_success
             except httpx.TransportError:

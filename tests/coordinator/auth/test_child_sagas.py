@@ -69,10 +69,13 @@ async def test_starting_a_parent_needs_the_definitions_of_its_descendants(teams)
     assert "does not include 'b-order'" in await refusal(teams["by-name"].start("b-tour", order()))
     assert (await teams["b"].start("b-tour", order(), saga_id="b-1", wait_s=30)).state == Saga.STATE_COMMITTED
     (call,) = (await teams["viewer"].sagas.GetSaga(pb.GetSagaRequest(saga_id="b-1"))).saga.intents
-    assert (call.method, call.child_saga_id, call.request.TypeName()) == ("saga:b-order", "b-1~go", "b.v1.Order")
+    assert call.method == "saga:b-order"
+    assert call.child_saga_id == "b-1~go"
+    assert call.request.TypeName() == "b.v1.Order"
     assert order_class().FromString(call.request.value).card == "[REDACTED]"
     started = (await teams["b"].sagas.GetSaga(pb.GetSagaRequest(saga_id="b-1~go"))).saga
-    assert (started.parent_saga_id, started.parent_step) == ("b-1", "go")
+    assert started.parent_saga_id == "b-1"
+    assert started.parent_step == "go"
 
 
 async def test_a_parent_filter_shows_no_saga_that_the_caller_could_not_list(teams):
@@ -117,7 +120,8 @@ async def test_the_input_of_a_child_cannot_select_another_teams_participant(team
     given = Any()
     given.Pack(message_class(Schema(a_files()).message("a.v1.Item"))(owner=name))
     ended = await teams["a"].start("a-tour", given, wait_s=30)
-    assert (ended.state, ended.failure.reason) == (state, "INVALID_INPUT" if name == "b-pay" else "")
+    assert ended.state == state
+    assert ended.failure.reason == ("INVALID_INPUT" if name == "b-pay" else "")
 
 
 async def test_on_dead_letter_needs_its_calls_grant_and_is_read_with_its_saga(teams):

@@ -216,7 +216,8 @@ async def test_other_addresses_do_not_close_a_channel_in_use(site, monkeypatch):
         await teams["a"].start("a-put", ITEM, wait_s=20)
         teams.b_server.released.set()
         await teams["b"].start("b-ship", order("crowd"), saga_id="b-1", wait_s=20)
-        assert (len(teams.a_server.calls), len(teams.b_server.calls)) == (1, 1)
+        assert len(teams.a_server.calls) == 1
+        assert len(teams.b_server.calls) == 1
 
 
 async def test_saga_ids_grant_reserves_ids(site):

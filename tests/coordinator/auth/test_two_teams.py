@@ -183,7 +183,8 @@ async def observe(site, seed):
 
 async def test_team_a_changes_nothing_that_team_b_observes(site):
     alone = await observe(site, None)
-    assert (alone["concurrent calls"], len(alone["calls"])) == (CROWD, ROUNDS * 9)
+    assert alone["concurrent calls"] == CROWD
+    assert len(alone["calls"]) == ROUNDS * 9
     assert CARD.encode() in alone[0]["result"]
     assert "[REDACTED]" in repr(alone[0]["ada"])
     assert not [each for each in (CARD, PIN) if each in repr([alone[0]["ada"], alone[0]["open"]])]

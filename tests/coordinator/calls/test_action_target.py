@@ -44,7 +44,8 @@ async def test_action_target_header(has_it: str, target: str) -> None:
 async def test_call_without_a_recorded_participant_is_not_sent(names: tuple[str, ...], why: str) -> None:
     """S1, S2: a key goes only to the participant recorded in the ledger."""
     answer, received = await called(compensation(participant=""), *names)
-    assert (answer.outcome, received) == (Outcome.NOT_SENT, [])
+    assert answer.outcome == Outcome.NOT_SENT
+    assert received == []
     assert answer.message.startswith(why)
 
 

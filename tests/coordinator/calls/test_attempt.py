@@ -84,7 +84,9 @@ async def answer_to(wire):
 
 async def test_response_metadata_and_trailers(channel, handler):
     answer = await attempt(channel, step_time=1_000_000)
-    assert (answer.outcome, answer.response, answer.abort_reason) == (Outcome.SUCCEEDED, b"cba", "fraud")
+    assert answer.outcome == Outcome.SUCCEEDED
+    assert answer.response == b"cba"
+    assert answer.abort_reason == "fraud"
     assert handler.metadata["amends-step-time"] == "1970-01-01T00:00:01.000000Z"
 
 
@@ -126,7 +128,8 @@ async def test_unknown_outcome_keeps_its_meaning_without_trailers():
 
 async def test_rejection(channel):
     answer = await attempt(channel, b"reject")
-    assert (answer.outcome, answer.message) == (Outcome.REJECTED_SEALED, "sold out")
+    assert answer.outcome == Outcome.REJECTED_SEALED
+    assert answer.message == "sold out"
 
 
 async def test_timeout_cancels_the_handler_and_names_the_cause(channel, handler):
@@ -135,14 +138,16 @@ async def test_timeout_cancels_the_handler_and_names_the_cause(channel, handler)
         answer = await attempt(channel, b"wait", timeout_s=timeout_s)
         if handler.started.is_set():
             break
-    assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, "DEADLINE_EXCEEDED")
+    assert answer.outcome == Outcome.UNKNOWN
+    assert answer.status_code == "DEADLINE_EXCEEDED"
     assert answer.message == f"no answer within {timeout_s:g} s"
     await asyncio.wait_for(handler.cancelled.wait(), TIMEOUT_S)
 
 
 async def test_relayed_deadline_keeps_its_message(channel):
     answer = await attempt(channel, b"relay")
-    assert (answer.status_code, answer.message) == ("DEADLINE_EXCEEDED", "Deadline Exceeded")
+    assert answer.status_code == "DEADLINE_EXCEEDED"
+    assert answer.message == "Deadline Exceeded"
 
 
 async def test_cancelling_the_task_cancels_the_handler(channel, handler):
@@ -184,7 +189,8 @@ async def test_cancel_or_close_at_any_moment(channel, iterations):
 async def test_unusual_replies(wire, outcome):
     """S4: success needs OK with a complete message, and a rejection needs a rejection code."""
     answer = await answer_to(wire)
-    assert (answer.outcome, answer.response) == (outcome, None)
+    assert answer.outcome == outcome
+    assert answer.response is None
 
 
 @pytest.mark.parametrize("code", range(14))
@@ -196,7 +202,8 @@ async def test_every_stream_reset_is_unknown(code):
 async def test_invalid_status_code_becomes_unknown():
     """S4: some grpcio releases raise KeyError for it."""
     answer = await answer_to(RawResponse(trailers=(*INVALID, SEALED)))
-    assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, "UNKNOWN")
+    assert answer.outcome == Outcome.UNKNOWN
+    assert answer.status_code == "UNKNOWN"
 
 
 async def test_invalid_metadata_fails_one_call_and_leaks_no_secret(channel):

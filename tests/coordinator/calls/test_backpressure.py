@@ -91,7 +91,8 @@ async def start_times(pressure, count, instances=ONE, lag_s=0.0):
     times = []
     while len(times) < count:
         if full := pressure.full("mail", instances):
-            assert (full.waits_for, full.is_rate) == ("the rate limit for mail", True)
+            assert full.waits_for == "the rate limit for mail"
+            assert full.is_rate
             await asyncio.sleep(full.delay_s + lag_s)
         else:
             pressure.add("mail")
@@ -148,7 +149,8 @@ def test_latest_stated_rate_applies():
 def test_rate_without_a_delay_pauses_for_one_interval():
     async def main():
         full = turn_away(Backpressure(), rate_reply(0, 0.1))
-        assert (full.delay_s, full.is_rate) == (pytest.approx(10, rel=0.02), True)
+        assert full.delay_s == pytest.approx(10, rel=0.02)
+        assert full.is_rate
 
     run(main)
 
@@ -168,7 +170,8 @@ def test_rate_without_a_delay_pauses_for_one_interval():
 def test_pause_after_a_rate_turned_a_call_away(instances, delay_s, rate, pause_s):
     async def main():
         full = turn_away(Backpressure(), rate_reply(delay_s, rate), instances)
-        assert (full.delay_s, full.is_rate) == (pytest.approx(pause_s, rel=0.02), True)
+        assert full.delay_s == pytest.approx(pause_s, rel=0.02)
+        assert full.is_rate
 
     run(main)
 

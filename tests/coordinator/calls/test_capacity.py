@@ -90,7 +90,8 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
             desk.gate.set()
         answers = await asyncio.gather(*made)
     assert {answer.outcome for answer in answers} == {Outcome.SUCCEEDED}
-    assert (hung.begun, late.begun) == (["s-0"], ["s-3"])
+    assert hung.begun == ["s-0"]
+    assert late.begun == ["s-3"]
 
 
 async def test_participants_have_capacities_of_their_own() -> None:

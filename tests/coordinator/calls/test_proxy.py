@@ -58,7 +58,8 @@ async def test_http_404_after_the_handler_started_is_unknown(transport):
         answer = await call()
     assert started.is_set()
     code, cause = ("UNKNOWN", "404") if transport == "unary" else ("UNAVAILABLE", "stream broke")
-    assert (answer.outcome, answer.status_code) == (Outcome.UNKNOWN, code)
+    assert answer.outcome == Outcome.UNKNOWN
+    assert answer.status_code == code
     assert cause in answer.message
 
 
@@ -145,7 +146,8 @@ async def test_oversized_reply_keeps_its_outcome(transport, sync, end, outcome, 
 
     async with proxied(SyncInventory(sync_handler) if sync else Inventory(async_handler)) as call:
         answer = await call()
-    assert (answer.outcome, answer.reason) == (outcome, reason)
+    assert answer.outcome == outcome
+    assert answer.reason == reason
     assert (answer.message or answer.abort_reason).startswith(LONG[:200])
 
 

@@ -109,7 +109,8 @@ async def test_call_waits_for_a_failed_channel_without_an_attempt_and_then_is_no
         clock.skipped_s = GATE_S
         assert isinstance(caller.reserve(CALL, waited_s=GATE_S - 1), Full)
         answer = await caller.attempt(CALL, caller.reserve(CALL, waited_s=GATE_S))
-    assert (answer.outcome, answer.full_limit) == (Outcome.NOT_SENT, "")
+    assert answer.outcome == Outcome.NOT_SENT
+    assert answer.full_limit == ""
     assert answer.message.startswith(f"no connection to {address} for desk.Desk")
 
 
@@ -132,7 +133,8 @@ async def test_slot_whose_connection_is_lost_sends_nothing(caller, directory):
         slot = await connected_slot(caller)
     await eventually(lambda: has_failed(caller, directory), what="the connection is lost")
     answer = await caller.attempt(CALL, slot)
-    assert (answer.outcome, bool(answer.full_limit)) == (Outcome.NOT_SENT, True)
+    assert answer.outcome == Outcome.NOT_SENT
+    assert answer.full_limit
 
 
 async def test_slot_at_other_code_is_replaced(caller, directory, desk):
@@ -143,7 +145,8 @@ async def test_slot_at_other_code_is_replaced(caller, directory, desk):
         routed = structs.replace(CALL, code_versions=frozenset("2"))
         (await connected_slot(caller, routed)).release()
         assert (await caller.attempt(routed, slot)).outcome is Outcome.SUCCEEDED
-    assert ("s" in desk.begun, "s" in new.begun) == (False, True)
+    assert "s" not in desk.begun
+    assert "s" in new.begun
 
 
 async def test_cancelled_call_and_repeated_release_leak_no_count(caller, directory):
@@ -166,7 +169,8 @@ async def turned_away(caller, desk, rate):
     slot = await connected_slot(caller)
     desk.full = ((headers.FULL, "mail"), (headers.RATE, rate))
     answer, after = await caller.attempt(CALL, slot), caller.reserve(CALL)
-    assert (answer.outcome, answer.full_limit) == (Outcome.NOT_SENT, "mail")
+    assert answer.outcome == Outcome.NOT_SENT
+    assert answer.full_limit == "mail"
     if isinstance(after, Full):
         return answer, after.delay_s
     after.release()
@@ -188,7 +192,8 @@ async def test_stated_rate_lasts_until_a_redeploy(caller, directory, desk, insta
 async def test_invalid_rate_is_ignored(caller, directory, desk, rate):
     directory.add("1", desk.address)
     answer, delay_s = await turned_away(caller, desk, rate)
-    assert (answer.full_rate, delay_s < 1) == (0, True)
+    assert answer.full_rate == 0
+    assert delay_s < 1
 
 
 async def test_rate_of_a_static_participant_is_ignored(caller, directory, desk):

@@ -103,7 +103,8 @@ async def test_idle_spares_disconnect_and_serve_the_next_burst(monkeypatch):
         first, *spares = channels_of(caller)
         idle = [grpc.ChannelConnectivity.IDLE] * len(spares)
         await eventually(lambda: [each.get_state() for each in spares] == idle, what="the spares are idle", bound_s=15)
-        assert (first.get_state(), len(spares) >= 2) == (READY, True)
+        assert first.get_state() == READY
+        assert len(spares) >= 2
         await burst(caller, desk, 110)
 
 

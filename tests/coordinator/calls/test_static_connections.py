@@ -57,7 +57,8 @@ async def test_configured_headers_are_sent() -> None:
         async with calling(directory) as participants:
             answer = await participants.call(compensation())
     assert answer.outcome is Outcome.SUCCEEDED
-    assert (received[0]["x-tenant"], received[0]["idempotency-key"]) == ("shop", "s/pay/compensation")
+    assert received[0]["x-tenant"] == "shop"
+    assert received[0]["idempotency-key"] == "s/pay/compensation"
 
 
 async def test_echoed_header_is_redacted() -> None:
@@ -66,7 +67,8 @@ async def test_echoed_header_is_redacted() -> None:
         directory = OneStatic(StaticConnection(target=address, headers=(("x-api-key", "s3cret-value"),)))
         async with calling(directory) as participants:
             answer = await participants.call(compensation())
-    assert (answer.status_code, answer.message) == ("PERMISSION_DENIED", "not for '…'")
+    assert answer.status_code == "PERMISSION_DENIED"
+    assert answer.message == "not for '…'"
     assert received[0]["x-api-key"] == "s3cret-value"
 
 
@@ -80,7 +82,8 @@ async def test_a_static_participant_that_moved_is_found() -> None:
             await participants.call(compensation())
             directory.connection = StaticConnection(target=after)
             await participants.call(compensation())
-    assert (len(first), len(second)) == (1, 1)
+    assert len(first) == 1
+    assert len(second) == 1
 
 
 async def test_without_its_secret_nothing_is_sent(tmp_path: Path) -> None:
@@ -109,7 +112,8 @@ async def test_missing_secrets_directory_names_the_setting() -> None:
     directory = OneStatic(StaticConnection(target=CLOSED_ADDRESS, tls=TlsOptions(), token_file="token"))
     async with calling(directory) as participants:
         answer = await participants.call(compensation())
-    assert (answer.outcome, "AMENDS_SECRETS_DIR" in answer.message) == (Outcome.NOT_SENT, True)
+    assert answer.outcome == Outcome.NOT_SENT
+    assert "AMENDS_SECRETS_DIR" in answer.message
 
 
 def test_changed_secret_is_reloaded_within_a_second(tmp_path: Path) -> None:

@@ -402,4 +402,5 @@ def test_window_that_starts_in_the_future_makes_a_later_retry_unproven():
     ).saga
     saga = decide(saga, Adopted(at(10))).saga
     saga = decide(saga, AttemptEnded(at(11), "reserve", Direction.ACTION, 2, answer("UNAVAILABLE"))).saga
-    assert (saga.unproven, decide(saga, Woken(at(100))).saga.unproven) == (False, True)
+    assert not saga.unproven
+    assert decide(saga, Woken(at(100))).saga.unproven

@@ -45,7 +45,8 @@ def test_rejection_compensates_earlier_steps_in_reverse() -> None:
     assert saga.compensations_owed == 0
     assert not saga.unproven
     assert saga.failure is not None
-    assert (saga.failure.step, saga.failure.message) == ("ship", "it said FAILED_PRECONDITION")
+    assert saga.failure.step == "ship"
+    assert saga.failure.message == "it said FAILED_PRECONDITION"
 
 
 def test_unsealed_refusal_after_unknown_is_compensated() -> None:

@@ -51,7 +51,8 @@ def test_contention_shortens_a_long_backoff(attempt, delay_ms):
     long = dataclasses.replace(ACTION_RETRY, initial_delay_us=SECOND, maximum_delay_us=60 * SECOND)
     lost = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", reason="CONTENTION")
     charged = charge(an_intent(attempt=attempt), long, lost, replace(at(0), fraction=0.0))
-    assert (charged.delay_us, charged.spent_us) == (delay_ms * MILLISECOND, 0)
+    assert charged.delay_us == delay_ms * MILLISECOND
+    assert charged.spent_us == 0
 
 
 def test_delays_double_up_to_the_cap() -> None:
@@ -94,9 +95,11 @@ def test_time_and_delay_are_charged() -> None:
     """L1: an attempt costs its own time and the delay after it; the budget is spent exactly when they add up to it."""
     plan = retry(total_s=4)
     once = charge(an_intent(), plan, UNKNOWN, at(2))
-    assert (once.spent_us, once.spent) == (3 * SECOND, False)
+    assert once.spent_us == 3 * SECOND
+    assert once.spent is False
     spent = charge(replace(an_intent(), spent_us=1 * SECOND), plan, UNKNOWN, at(2))
-    assert (spent.spent_us, spent.spent) == (4 * SECOND, True)
+    assert spent.spent_us == 4 * SECOND
+    assert spent.spent is True
 
 
 def test_refusals_and_wiring_faults_count_but_unknown_outcomes_do_not() -> None:
@@ -108,7 +111,8 @@ def test_refusals_and_wiring_faults_count_but_unknown_outcomes_do_not() -> None:
         second = charge(replace(an_intent(), refusals=first.refusals), plan, answer, at(0))
         assert [(first.refusals, first.spent), (second.refusals, second.spent)] == [(1, False), (2, True)]
     unknown = charge(replace(an_intent(), refusals=1), plan, UNKNOWN, at(0))
-    assert (unknown.refusals, unknown.spent) == (1, False)
+    assert unknown.refusals == 1
+    assert unknown.spent is False
 
 
 def test_unsent_attempts_stall_a_call_without_spending_its_budget() -> None:
@@ -116,7 +120,9 @@ def test_unsent_attempts_stall_a_call_without_spending_its_budget() -> None:
     plan = retry(total_s=4)
     intent = replace(an_intent(), spent_us=3 * SECOND, unsent_us=2 * SECOND)
     charged = charge(intent, plan, NOT_SENT, at(1))
-    assert (charged.spent_us, charged.unsent_us, charged.spent) == (3 * SECOND, 4 * SECOND, False)
+    assert charged.spent_us == 3 * SECOND
+    assert charged.unsent_us == 4 * SECOND
+    assert charged.spent is False
     assert stalled(replace(intent, unsent_us=charged.unsent_us), plan)
     assert charge(replace(intent, unsent_us=charged.unsent_us), plan, REFUSED, at(0)).unsent_us == 0
 
@@ -141,7 +147,10 @@ def test_interrupted_attempt_costs_no_time():
     """S12: a pause neither spends the budget nor stalls the call. A refusal still counts."""
     for answer, refusals in ((UNKNOWN, 0), (NOT_SENT, 0), (REFUSED, 1)):
         charged = charge(an_intent(), retry(), answer, replace(at(3600), interrupted=True))
-        assert (charged.spent_us, charged.unsent_us, charged.refusals, charged.spent) == (0, 0, refusals, False)
+        assert charged.spent_us == 0
+        assert charged.unsent_us == 0
+        assert charged.refusals == refusals
+        assert charged.spent is False
 
 
 def test_try_later_after_a_long_outage_gets_a_whole_budget():
@@ -150,7 +159,9 @@ def test_try_later_after_a_long_outage_gets_a_whole_budget():
     intent = replace(an_intent(started=7_200 * SECOND), unsent_us=outage.unsent_us, spent_us=outage.spent_us)
     try_later = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE")
     charged = charge(intent, retry(), try_later, at(7_200), SagaState.COMPENSATING)
-    assert (outage.spent, charged.spent, charged.spent_us) == (False, False, charged.delay_us)
+    assert outage.spent is False
+    assert charged.spent is False
+    assert charged.spent_us == charged.delay_us
 
 
 def test_wait_for_a_slot_costs_no_budget_and_is_an_outage_only_while_the_participant_is_silent() -> None:
@@ -160,4 +171,5 @@ def test_wait_for_a_slot_costs_no_budget_and_is_an_outage_only_while_the_partici
         charge(an_intent(), ACTION_RETRY, UNKNOWN, waited),
         charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1)),
     )
-    assert (charged.spent_us, charged.unsent_us) == (plain.spent_us, 3 * SECOND)
+    assert charged.spent_us == plain.spent_us
+    assert charged.unsent_us == 3 * SECOND

@@ -123,7 +123,8 @@ def test_abort_is_no_error_but_terminate_names_the_child() -> None:
         """,
     )
     aborting = decide(structs.replace(waiting, abort_requested=True), Woken(at(2))).saga.intent("ship", ACTION)
-    assert (aborting.attempt, aborting.last_error) == (2, "")
+    assert aborting.attempt == 2
+    assert aborting.last_error == ""
     terminated = decide_command(waiting, Terminate(at=at(2), reason="")).saga
     assert terminated.dead_letters[0].last_error == "child saga order-1~ship had not ended"
 

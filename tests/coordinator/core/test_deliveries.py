@@ -37,7 +37,8 @@ def test_child_stays_due_until_its_parent_has_the_outcome() -> None:
         delivered
         """,
     )
-    assert (saga.due_time, saga.links.reported) == (None, "COMMITTED")
+    assert saga.due_time is None
+    assert saga.links.reported == "COMMITTED"
 
 
 def test_failed_rollback_is_reported_but_is_no_rejection() -> None:
@@ -113,4 +114,5 @@ def test_each_dead_letter_asks_for_one_notice() -> None:
         delivered
         """,
     )
-    assert (saga.due_time, saga.links.notified) == (None, 2)
+    assert saga.due_time is None
+    assert saga.links.notified == 2

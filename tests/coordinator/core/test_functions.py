@@ -99,8 +99,11 @@ def test_failed_runs_back_off_and_then_park_the_launch():
     function.end(BUG)
 
     (letter,) = function.saga.dead_letters
-    assert (letter.step, letter.error_reason, letter.last_error) == (LAUNCH, BUG.reason, BUG.message)
-    assert (function.saga.state, function.saga.due_time) == ("RUNNING", function.saga.deadline_time)
+    assert letter.step == LAUNCH
+    assert letter.error_reason == BUG.reason
+    assert letter.last_error == BUG.message
+    assert function.saga.state == "RUNNING"
+    assert function.saga.due_time == function.saga.deadline_time
 
 
 def test_the_launch_keeps_a_failed_run_among_many_healthy_ones():
@@ -131,7 +134,8 @@ def test_a_run_that_died_with_its_node_is_replaced_at_once_and_has_not_failed(ha
     function.add(added_call(read("a")))
     function.decide(Adopted, None, has_lost_worker)
 
-    assert (function.launch.attempt, function.launch.refusals) == (launch_count, 0)
+    assert function.launch.attempt == launch_count
+    assert function.launch.refusals == 0
 
 
 def test_only_a_new_step_resets_the_count_of_failed_runs():
@@ -151,7 +155,8 @@ def test_suspension_that_has_missed_an_outcome_resets_the_count_of_failed_runs()
     function.answer("a", "OK")
     function.end(client.Suspension(0, ()))
 
-    assert (function.launch.attempt, function.launch.refusals) == (3, 0)
+    assert function.launch.attempt == 3
+    assert function.launch.refusals == 0
 
 
 def test_earlier_runs_do_not_lengthen_the_backoff_of_a_launch():
@@ -198,7 +203,8 @@ def test_restore_replaces_a_live_run_without_a_failure():
     function.answer(LAUNCH, "OK")
     function.restore()
 
-    assert (function.launch.attempt, function.launch.refusals) == (2, 0)
+    assert function.launch.attempt == 2
+    assert function.launch.refusals == 0
     with pytest.raises(CommandRefusedError, match="run 1 of saga order-1 has ended"):
         function.decide(ClientRequested, EndRun(1, RunOutput(b"")))
 

@@ -87,7 +87,8 @@ def test_intent_records_every_attempt() -> None:
     """S11: the last error is kept after a success."""
     saga = started(saga_of(step("reserve"), step("pay")))
     saga = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("DEADLINE_EXCEEDED"))).saga
-    assert (saga.intents[0].last_error, saga.intents[0].last_code) == ("it said DEADLINE_EXCEEDED", "DEADLINE_EXCEEDED")
+    assert saga.intents[0].last_error == "it said DEADLINE_EXCEEDED"
+    assert saga.intents[0].last_code == "DEADLINE_EXCEEDED"
     saga = decide(saga, Woken(at(2, node="node-2"))).saga
     saga = decide(saga, AttemptEnded(at(3), RESERVE, Direction.ACTION, 2, answer("OK"))).saga
     row = saga.intents[0]
@@ -98,8 +99,11 @@ def test_intent_records_every_attempt() -> None:
         ("node-1", at(0).now, at(1).now, "DEADLINE_EXCEEDED", Outcome.UNKNOWN),
         ("node-2", at(2).now, at(3).now, "OK", Outcome.SUCCEEDED),
     ]
-    assert (row.last_error, row.last_code) == ("it said DEADLINE_EXCEEDED", "DEADLINE_EXCEEDED")
-    assert (row.created_time, row.updated_time, saga.updated_time) == (at(0).now, at(3).now, at(3).now)
+    assert row.last_error == "it said DEADLINE_EXCEEDED"
+    assert row.last_code == "DEADLINE_EXCEEDED"
+    assert row.created_time == at(0).now
+    assert row.updated_time == at(3).now
+    assert saga.updated_time == at(3).now
     garbage = decide(saga, AttemptEnded(at(4), StepName("pay"), Direction.ACTION, 1, answer("garbage"))).saga
     assert garbage.intents[1].last_error == "it said garbage"
 
@@ -211,4 +215,6 @@ def test_binding_failure_compensates_a_sibling_instead_of_retrying_it() -> None:
     assert sorted(row.key for row in both.records.announced) == sorted(undone)
     assert [type(instruction) for instruction in both.instructions] == [CallCompensation, CallCompensation, WakeAt]
     (reserve,) = (row for row in both.saga.intents if row.key == (RESERVE, Direction.ACTION))
-    assert (reserve.state, reserve.attempt, reserve.unsettled) == (IntentState.UNKNOWN, 1, True)
+    assert reserve.state == IntentState.UNKNOWN
+    assert reserve.attempt == 1
+    assert reserve.unsettled

@@ -59,7 +59,9 @@ def test_pivot_happened() -> None:
         """,
     )
     ship = saga.intents[1]
-    assert (ship.resolution, ship.resolved_by, ship.response) == (Resolution.HAPPENED, ACTOR, b"done")
+    assert ship.resolution == Resolution.HAPPENED
+    assert ship.resolved_by == ACTOR
+    assert ship.response == b"done"
 
 
 def test_pivot_resolved_as_not_happened_rolls_back() -> None:

@@ -80,7 +80,8 @@ def test_sleep_past_the_point_of_no_return_postpones_the_timeout() -> None:
           nap action waits until 105s
         """,
     )
-    assert (saga.deadline_time, saga.format) == (195 * SECOND, 1)
+    assert saga.deadline_time == 195 * SECOND
+    assert saga.format == 1
 
 
 def test_sleep_past_the_point_of_no_return_may_exceed_the_timeout() -> None:
@@ -98,7 +99,8 @@ def test_sleep_past_the_point_of_no_return_may_exceed_the_timeout() -> None:
           nothing
         """,
     )
-    assert (saga.deadline_time, saga.format) == (5_099 * SECOND, 6)
+    assert saga.deadline_time == 5_099 * SECOND
+    assert saga.format == 6
 
 
 @pytest.mark.parametrize(("days", "saga_format"), [(365, 6), (366, 8), (399, 8)])

@@ -41,7 +41,9 @@ def test_every_attempt_has_an_id_of_its_own() -> None:
 def test_initiator_trace_and_sampled_flag_are_kept() -> None:
     for flags, sampled in (("01", True), ("00", False), ("03", True), ("02", False)):
         trace = trace_of(replace(SAGA, traceparent=STARTER[:-2] + flags), ratio=1.0 - sampled)
-        assert (trace.trace_id, trace.parent_span_id, trace.sampled) == (STARTER[3:35], STARTER[36:52], sampled)
+        assert trace.trace_id == STARTER[3:35]
+        assert trace.parent_span_id == STARTER[36:52]
+        assert trace.sampled == sampled
 
 
 def test_ratio_samples_root_sagas_deterministically() -> None:
@@ -61,7 +63,8 @@ def test_the_header_is_well_formed() -> None:
 def test_ratio_overrides_the_parent_unless_parent_based():
     for flags, ratio in (("00", 1.0), ("01", 0.0)):
         trace = trace_of(replace(SAGA, traceparent=STARTER[:-2] + flags), ratio=ratio, parent_based=False)
-        assert (trace.sampled, trace.parent_span_id) == (bool(ratio), STARTER.split("-")[2])
+        assert trace.sampled == bool(ratio)
+        assert trace.parent_span_id == STARTER.split("-")[2]
 
 
 def test_only_the_time_outside_sleeps_makes_a_saga_slow() -> None:

@@ -73,7 +73,9 @@ def test_a_child_is_stored_as_if_it_were_registered_alone() -> None:
     assert not parent.steps[0].action.method  # An older node cannot compile a call without a method.
     plan = compile_definition(stored(parent)).plan
     assert plan.steps[0].action.child.definition == stored(alone)
-    assert (plan.steps[0].action.method, plan.child_call_count, list(plan.calls())) == ("saga:trip", 2, [])
+    assert plan.steps[0].action.method == "saga:trip"
+    assert plan.child_call_count == 2
+    assert list(plan.calls()) == []
 
 
 def test_a_changed_child_changes_the_version_of_its_parent() -> None:
@@ -130,7 +132,8 @@ def test_a_saga_undoes_a_method_or_earlier_work_and_follows_a_rollback() -> None
     on_compensated {{ name: "sorry" action {{ {nap()} detached: true }} }}"""
     plan = compiled(text).plan
     assert [each.compensation.method for each in plan.steps] == ["saga:nap", "saga:untrip"]
-    assert (plan.steps[1].guarantee, plan.steps[1].compensation.by_key) == (Guarantee.KEY, False)
+    assert plan.steps[1].guarantee == Guarantee.KEY
+    assert not plan.steps[1].compensation.by_key
     assert plan.on_compensated[0].action.method == "saga:nap"
     assert "its compensation is a saga" in explain(registered(definition(text))).steps[1].key
 
@@ -153,7 +156,8 @@ def test_a_method_that_a_saga_undoes_parks_by_default(option: str, expected: OnU
 
 def test_a_fan_out_of_children_runs_all_items_at_once() -> None:
     plan = compiled(HEAD + step("go", nap(), 'kind: STEP_KIND_READ_ONLY for_each { input: "wishes" }')).plan
-    assert (plan.steps[0].form.concurrency, plan.child_call_count) == (1_000, 1)
+    assert plan.steps[0].form.concurrency == 1_000
+    assert plan.child_call_count == 1
 
 
 @pytest.mark.parametrize(
@@ -269,9 +273,11 @@ def test_on_dead_letter_is_the_only_step_of_a_derived_saga() -> None:
     assert parent.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED
     trip, handler = map(compile_definition, Catalog().family(stored(parent)))
     assert trip.plan.failure_policy is FailurePolicy.CONTINUE
-    assert (handler.name, handler.input_type) == ("dead-letter::trip", "amends.v1.DeadLetterNotice")
+    assert handler.name == "dead-letter::trip"
+    assert handler.input_type == "amends.v1.DeadLetterNotice"
     assert [(each.name, each.kind) for each in handler.plan.steps] == [("on_dead_letter", StepKind.RETRIABLE)]
-    assert (handler.plan.timeout_us, handler.plan.on_dead_letter) == (30 * DAY_S * 1_000_000, None)
+    assert handler.plan.timeout_us == 30 * DAY_S * 1_000_000
+    assert handler.plan.on_dead_letter is None
     notified = saga(handler, DeadLetterNotice(saga_id="trip-7", step="book").SerializeToString())
     expected = lodging_pb2.EverythingRequest(saga_id="trip-7")
     assert handler.bind(notified, "on_dead_letter", ACTION) == expected.SerializeToString()
@@ -287,7 +293,8 @@ def test_a_client_driven_saga_has_on_dead_letter() -> None:
 def test_the_explanation_covers_children_and_on_dead_letter() -> None:
     explained = explain(registered(definition(TOUR + HANDLER)))
     assert explained.steps[0].flow == ("waits for the child saga trip; if that is compensated, the saga rolls back",)
-    assert (explained.steps[0].action.method, explained.steps[0].when_unknown) == ("saga:trip", ())
+    assert explained.steps[0].action.method == "saga:trip"
+    assert explained.steps[0].when_unknown == ()
     assert [each.name for each in explained.children] == ["trip", "untrip"]
     assert explained.on_dead_letter.action.fields == ("saga_id = input.saga_id",)
     alone = explain(registered(definition(TRIP))).warnings
@@ -295,4 +302,5 @@ def test_the_explanation_covers_children_and_on_dead_letter() -> None:
 
 
 def test_the_core_and_the_sdk_agree_on_their_constants() -> None:
-    assert (child_sagas.CHILD_PREFIX, step_forms.MAX_ITEMS) == (CHILD_PREFIX, MAX_ITEMS)
+    assert child_sagas.CHILD_PREFIX == CHILD_PREFIX
+    assert step_forms.MAX_ITEMS == MAX_ITEMS

@@ -136,11 +136,9 @@ def test_bound_keys_match_the_metadata() -> None:
     """)
     running = saga(of, b"", intent("all", b"", b""))
     request = lodging_pb2.EverythingRequest.FromString(of.bind(running, StepName("all"), Direction.COMPENSATION))
-    assert (request.saga_id, request.key, request.action_key) == (
-        "trip-1",
-        "trip-1/all/compensation",
-        "trip-1/all/action",
-    )
+    assert request.saga_id == "trip-1"
+    assert request.key == "trip-1/all/compensation"
+    assert request.action_key == "trip-1/all/action"
     assert request.action_key_uuid == key_uuid("default", "trip-1/all/action")
 
 
@@ -236,7 +234,8 @@ def test_types_of_calls() -> None:
     of = compiled()
     assert of.request_type(BOOK, Direction.LOOKUP) == f"{PACKAGE}.FindBookingRequest"
     assert of.response_type(BOOK, Direction.LOOKUP) == f"{PACKAGE}.BookResponse"
-    assert (of.input_type, of.output_type) == (f"{PACKAGE}.Trip", f"{PACKAGE}.Booked")
+    assert of.input_type == f"{PACKAGE}.Trip"
+    assert of.output_type == f"{PACKAGE}.Booked"
     with pytest.raises(KeyError):
         of.request_type(TELL, Direction.COMPENSATION)
 

@@ -96,7 +96,8 @@ def test_validation_stops_after_200_violations() -> None:
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(definition(HEAD + read_only("a", misspelt)), announced=[ANNOUNCED])
     first, *rest = caught.value.faults
-    assert (first.path, first.description) == ("", "the definition has more than 200 errors; correct these first")
+    assert first.path == ""
+    assert first.description == "the definition has more than 200 errors; correct these first"
     assert len(rest) == 200
 
 

@@ -49,16 +49,27 @@ PATIENT = RetryPlan(
 def test_defaults_by_kind_and_direction() -> None:
     plan = compiled().plan
     book, pay, tell = plan.steps
-    assert (book.kind, pay.kind, tell.kind) == (StepKind.COMPENSATABLE, StepKind.PIVOT, StepKind.RETRIABLE)
-    assert (book.after, pay.after, tell.after) == ((), ("book",), ("pay",))
-    assert (book.action.retry, pay.action.retry, tell.action.retry) == (QUICK, QUICK, PATIENT)
-    assert (book.action.timeout_us, pay.action.timeout_us) == (2_000_000, 5_000_000)
-    assert (book.guarantee, pay.guarantee) == (Guarantee.KEY, Guarantee.KEY), "Cancel and FindBooking promise no more"
+    assert book.kind == StepKind.COMPENSATABLE
+    assert pay.kind == StepKind.PIVOT
+    assert tell.kind == StepKind.RETRIABLE
+    assert book.after == ()
+    assert pay.after == ("book",)
+    assert tell.after == ("pay",)
+    assert book.action.retry == QUICK
+    assert pay.action.retry == QUICK
+    assert tell.action.retry == PATIENT
+    assert book.action.timeout_us == 2_000_000
+    assert pay.action.timeout_us == 5_000_000
+    assert book.guarantee == Guarantee.KEY, "Cancel and FindBooking promise no more"
+    assert pay.guarantee == Guarantee.KEY, "Cancel and FindBooking promise no more"
     assert book.compensation is not None
     assert book.lookup is not None
-    assert (book.compensation.method, book.lookup.method) == (f"{SERVICE}/Cancel", f"{SERVICE}/FindBooking")
-    assert (book.compensation.retry, book.lookup.retry) == (PATIENT, PATIENT)
-    assert (book.compensation.timeout_us, book.lookup.timeout_us) == (3_000_000, 5_000_000)
+    assert book.compensation.method == f"{SERVICE}/Cancel"
+    assert book.lookup.method == f"{SERVICE}/FindBooking"
+    assert book.compensation.retry == PATIENT
+    assert book.lookup.retry == PATIENT
+    assert book.compensation.timeout_us == 3_000_000
+    assert book.lookup.timeout_us == 5_000_000
     assert plan.timeout_us == 3_600_000_000
     assert plan.failure_policy is FailurePolicy.CONTINUE
 

@@ -74,10 +74,13 @@ def test_annotations_fill_unset_options() -> None:
 def test_default_status_codes() -> None:
     """Covers S4."""
     step = first(TRIP)
-    assert (step.action.rejected_codes, step.action.already_done_codes) == (REJECTED_CODES, frozenset())
+    assert step.action.rejected_codes == REJECTED_CODES
+    assert step.action.already_done_codes == frozenset()
     assert step.compensation is not None
     assert step.compensation.nothing_to_undo_codes == {"NOT_FOUND"}
-    assert (step.on_unknown, step.settle_delay_us, step.at_most_once) == (OnUnknown.COMPENSATE, None, False)
+    assert step.on_unknown == OnUnknown.COMPENSATE
+    assert step.settle_delay_us is None
+    assert not step.at_most_once
     assert step.action.idempotency_window_us == 0
 
 
@@ -116,7 +119,8 @@ def test_explicit_empty_code_list_stays_empty() -> None:
 
 def test_already_done_annotation_is_ignored_without_a_lookup() -> None:
     step = first(held(kind="kind: STEP_KIND_READ_ONLY"))
-    assert (step.action.already_done_codes, step.lookup) == (frozenset(), None)
+    assert step.action.already_done_codes == frozenset()
+    assert step.lookup is None
     assert "ALREADY_EXISTS" in step.action.rejected_codes
 
 
@@ -157,7 +161,8 @@ def test_under_one_barrier_the_lookup_seals_and_the_undo_goes_by_key() -> None:
     assert not first(held("guarantee: GUARANTEE_KEY")).lookup_seals
     behind = first(f'{HEAD} steps {{ name: "a" kind: STEP_KIND_RETRIABLE action {{ method: "{SERVICE}/Hold" }} }}')
     assert behind.lookup is not None
-    assert (behind.guarantee, behind.lookup_seals) == (Guarantee.BARRIER, False), "a retriable step's never does"
+    assert behind.guarantee == Guarantee.BARRIER, "a retriable step's never does"
+    assert not behind.lookup_seals, "a retriable step's never does"
 
 
 def test_barrier_does_not_excuse_unfilled_undo_fields() -> None:
@@ -176,7 +181,9 @@ def test_under_a_barrier_the_undo_is_built_without_the_response() -> None:
 def test_unknown_outcome_options_reach_the_plan() -> None:
     """Covers S4."""
     step = first(held(said="on_unknown: ON_UNKNOWN_PARK settle_delay { seconds: 90 } at_most_once: true"))
-    assert (step.on_unknown, step.settle_delay_us, step.at_most_once) == (OnUnknown.PARK, 90_000_000, True)
+    assert step.on_unknown == OnUnknown.PARK
+    assert step.settle_delay_us == 90_000_000
+    assert step.at_most_once
     assert first(
         f'{HEAD} steps {{ name: "a" kind: STEP_KIND_PIVOT at_most_once: true action {{ method: "{SERVICE}/Pay" }} }}'
     ).at_most_once
@@ -236,12 +243,10 @@ def test_failure_fields_are_bound() -> None:
         step=A, reason="DECLINED", status_code="FAILED_PRECONDITION", message="no", time=saga(of, b"").created_time
     )
     last = lodging_pb2.EverythingRequest.FromString(of.bind(failed(of, why), StepName("t"), Direction.ACTION))
-    assert (last.key, last.saga_id, last.action_key, last.action_key_uuid) == (
-        "DECLINED",
-        "no",
-        "a",
-        "FAILED_PRECONDITION",
-    )
+    assert last.key == "DECLINED"
+    assert last.saga_id == "no"
+    assert last.action_key == "a"
+    assert last.action_key_uuid == "FAILED_PRECONDITION"
     undo = lodging_pb2.CancelRequest.FromString(of.bind(failed(of, why, "a"), A, UNDO))
     assert undo.reason == "no"
     nobody = Failure(step=None, reason="", status_code="", message="", time=why.time)
@@ -278,7 +283,8 @@ def test_definition_stored_by_an_earlier_release_compiles() -> None:
         if call.HasField("retry"):  # That release limited requested delays to `maximum_delay`.
             call.retry.ClearField("maximum_requested_delay")
     assert of.plan.steps == compile_definition(stored(resolved)).plan.steps
-    assert (of.plan.on_compensated, of.plan.timeout_us) == ((), now.timeout_us)
+    assert of.plan.on_compensated == ()
+    assert of.plan.timeout_us == now.timeout_us
 
 
 CODES = st.frozensets(st.sampled_from(annotations_pb2.StatusCode.values()), max_size=3)
@@ -289,4 +295,6 @@ CODE_SETS = st.builds(CodeSets, CODES, CODES, CODES)
 def test_merging_codes_is_idempotent(said: CodeSets, annotated: CodeSets) -> None:
     once = said.before(annotated)
     assert once.before(annotated) == once
-    assert (once.added >= said.added, once.removed >= said.removed, once.done >= said.done) == (True, True, True)
+    assert once.added >= said.added
+    assert once.removed >= said.removed
+    assert once.done >= said.done

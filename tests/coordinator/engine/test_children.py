@@ -45,9 +45,11 @@ async def test_waiting_parent_is_neither_loaded_nor_written(cluster):
     await asyncio.sleep(1)
     version = cluster.store.records["s"].stored.version
     await asyncio.sleep(timedelta(days=0.9).total_seconds())
-    assert (node.running_sagas, cluster.store.records["s"].stored.version) == (0, version)
+    assert node.running_sagas == 0
+    assert cluster.store.records["s"].stored.version == version
     await asyncio.sleep(timedelta(days=0.2).total_seconds())
-    assert (cluster.saga().state, cluster.saga().output) == (COMMITTED, cluster.saga("s~kid").output)
+    assert cluster.saga().state == COMMITTED
+    assert cluster.saga().output == cluster.saga("s~kid").output
     assert cluster.saga("s~kid").due_time is None
 
 
@@ -79,7 +81,8 @@ async def test_child_starts_once_through_ledger_errors(cluster, after):
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and next(tries) < 3, after=after)
     await start_parent(node)
     await asyncio.sleep(120)
-    assert (cluster.saga().state, list(cluster.store.records)) == (COMMITTED, ["s", "s~kid"])
+    assert cluster.saga().state == COMMITTED
+    assert list(cluster.store.records) == ["s", "s~kid"]
     assert len(node.participants.sides("s~kid")) == 1
 
 
@@ -92,7 +95,8 @@ async def test_rollback_seals_a_child_whose_start_is_in_doubt(cluster):
     await asyncio.sleep(5)
     await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(5)
-    assert (cluster.saga().state, cluster.saga("s~kid").state) == (COMPENSATED, COMPENSATED)
+    assert cluster.saga().state == COMPENSATED
+    assert cluster.saga("s~kid").state == COMPENSATED
     assert node.participants.sides("s~kid") == []
 
 
@@ -102,7 +106,8 @@ async def test_unrelated_saga_with_the_id_is_left_alone(cluster):
     await start_parent(node, steps("a"), saga_id="s~kid")
     await start_parent(node)
     await asyncio.sleep(10)
-    assert (cluster.saga().state, cluster.saga().intent("kid", ACTION).child_id) == (COMMITTED, "s~kid-2")
+    assert cluster.saga().state == COMMITTED
+    assert cluster.saga().intent("kid", ACTION).child_id == "s~kid-2"
     assert node.participants.sides("s~kid-2") == ["inner/action#1"]
 
 
@@ -122,7 +127,8 @@ async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
     fail(node.ledger, "append_command", lambda _: outage)
     await start_parent(node)
     await asyncio.sleep(60)
-    assert (cluster.saga("s~kid").state, cluster.store.records["s~kid"].stored.purged) == (COMMITTED, None)
+    assert cluster.saga("s~kid").state == COMMITTED
+    assert cluster.store.records["s~kid"].stored.purged is None
     output = cluster.saga("s~kid").output
     outage.clear()
     assert (await node.end("s")).saga.output == output != b""
@@ -137,7 +143,8 @@ async def test_hold_on_the_parent_keeps_its_child_from_calling(cluster):
     await asyncio.sleep(0.5)
     await node.engine.commands.place_hold(key, ACTOR)
     await asyncio.sleep(120)
-    assert (cluster.saga("s~kid").state, node.participants.sides("s~kid")) == (SagaState.RUNNING, [])
+    assert cluster.saga("s~kid").state == SagaState.RUNNING
+    assert node.participants.sides("s~kid") == []
     await node.engine.commands.release_hold(key, ACTOR)
     assert (await node.end("s")).saga.state is COMMITTED
 
@@ -161,7 +168,8 @@ async def test_parent_names_the_dead_letter_and_continues_after_the_repair(clust
     await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(600)
     call, (letter,) = cluster.saga().intent("kid", ACTION), cluster.saga("s~kid").dead_letters
-    assert (cluster.saga().state, call.state) == (SagaState.COMPENSATING, IntentState.WAITING)
+    assert cluster.saga().state == SagaState.COMPENSATING
+    assert call.state == IntentState.WAITING
     assert letter.id in call.last_error
     assert node.participants.sides("s") == ["first/action#1"]
     node.participants.answer = succeed
@@ -182,7 +190,8 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
     second = await cluster.add()
     await asyncio.sleep(600)
     assert [call.key for call in second.participants.calls] == ["s~kid~dead-letter-1/on_dead_letter/action"]
-    assert (cluster.saga("s~kid").state, cluster.saga("s~kid").due_time) == (SagaState.COMPENSATION_FAILED, None)
+    assert cluster.saga("s~kid").state == SagaState.COMPENSATION_FAILED
+    assert cluster.saga("s~kid").due_time is None
 
 
 @in_cluster

@@ -53,7 +53,8 @@ async def test_pause_during_a_call_is_not_charged(pause_s, paused_key, state):
 
     async with running_engine(MemoryLedger(), answer=answer, clock=clock) as node:
         saga = await run_saga(node)
-    assert (saga.state, saga.dead_letters) == (state, ())
+    assert saga.state == state
+    assert saga.dead_letters == ()
 
 
 async def test_slow_insert_is_not_charged():

@@ -27,7 +27,8 @@ async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
     await start_two_steps(first)
     first.ledger.is_down = True
     await asyncio.sleep(LEASE_S - 0.1)
-    assert (cluster.fenced, second.engine.membership.is_oldest) == ([], False)
+    assert cluster.fenced == []
+    assert not second.engine.membership.is_oldest
     await asyncio.sleep(2.2)
     assert cluster.saga().state is SagaState.COMMITTED
     assert second.engine.membership.is_oldest
@@ -57,7 +58,8 @@ async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
     with pytest.raises(NodeFencedError):
         await first.running
     await cluster.aclose()
-    assert (loads, first.telemetry.failures) == (["s"], [])
+    assert loads == ["s"]
+    assert first.telemetry.failures == []
 
 
 @pytest.mark.timeline
@@ -143,7 +145,8 @@ async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
     await other.engine.commands.abort("s", ACTOR)
     assert (await owner.engine.wait("s", timeout_s=0)).saga.abort_requested
     assert (await other.engine.wait("s", timeout_s=ABORT_GRACE_S + 2)).saga.state is SagaState.COMPENSATED
-    assert (owner.telemetry.moved, other.telemetry.moved) == ([SagaState.COMPENSATING, SagaState.COMPENSATED], [])
+    assert owner.telemetry.moved == [SagaState.COMPENSATING, SagaState.COMPENSATED]
+    assert other.telemetry.moved == []
 
 
 @in_cluster
@@ -180,7 +183,8 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
     assert staying.participants.sides("quick") == ["b/action#1"]
     await asyncio.sleep(50)
     assert cluster.store.clock() - leaving.engine.last_pass_time <= 10**6, "AmendsSweeperStuck must not fire"
-    assert (stopping.done(), staying.participants.sides("slow")) == (False, [])
+    assert not stopping.done()
+    assert staying.participants.sides("slow") == []
     await stopping
     await leaving.ledger.close()
     assert (await staying.end("slow")).saga.state is SagaState.COMMITTED

@@ -115,7 +115,9 @@ async def test_command_is_decided_again_after_a_conflict() -> None:
         await node.engine.commands.terminate(SAGA, ADA)
         assert ledger.asked == 4
         (entry,) = (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries
-        assert (entry.verb, entry.claimed_actor, entry.reason) == ("TerminateSaga", "ada", ADA.reason)
+        assert entry.verb == "TerminateSaga"
+        assert entry.claimed_actor == "ada"
+        assert entry.reason == ADA.reason
         assert (await loaded(node)).saga.dead_letters[0].id == letter
 
 

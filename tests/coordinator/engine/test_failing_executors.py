@@ -104,7 +104,8 @@ async def test_refused_write_opens_a_dead_letter(monkeypatch: pytest.MonkeyPatch
         found = await node.ledger.load(SagaId("s"))
         assert found is not None
         (letter,) = found.saga.dead_letters
-        assert (letter.reason, found.saga.state) == (DeadLetterReason.DRIVER_FAILED, SagaState.RUNNING)
+        assert letter.reason == DeadLetterReason.DRIVER_FAILED
+        assert found.saga.state == SagaState.RUNNING
         assert "WriteRefusedError" in letter.last_error
 
 

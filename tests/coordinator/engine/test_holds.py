@@ -32,14 +32,14 @@ async def test_hold_pauses_calls_on_every_node_without_cost(cluster, key):
     await asyncio.sleep(5)
     held = cluster.saga()
     await asyncio.sleep(60)
-    assert (cluster.saga(), first.running_sagas, first.participants.sides("s")) == (held, 0, ["a/action#1"])
+    assert cluster.saga() == held
+    assert first.running_sagas == 0
+    assert first.participants.sides("s") == ["a/action#1"]
     (intent,) = held.pending
-    assert (intent.last_error, intent.spent_us, intent.unsent_us, intent.refusals) == (
-        f"{key.queue.name}: test",
-        0,
-        0,
-        0,
-    )
+    assert intent.last_error == f"{key.queue.name}: test"
+    assert intent.spent_us == 0
+    assert intent.unsent_us == 0
+    assert intent.refusals == 0
     assert await second.engine.commands.release_hold(key, ACTOR)
     assert (await first.end("s")).saga.state is SagaState.COMMITTED
 
@@ -85,7 +85,8 @@ async def test_rollback_starts_under_a_hold_and_its_compensations_wait(cluster, 
     if cause == "ABORTED":
         await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(60)
-    assert (cluster.saga().state, cluster.saga().failure.reason) == (SagaState.COMPENSATING, cause)
+    assert cluster.saga().state == SagaState.COMPENSATING
+    assert cluster.saga().failure.reason == cause
     await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     assert (await node.end("s")).saga.state is SagaState.COMPENSATED
     assert node.participants.sides("s") == ["a/action#1", "a/compensation#2"]
@@ -101,7 +102,8 @@ async def test_hold_covers_a_stopped_participant(cluster):
     await start_two_steps(node)
     await asyncio.sleep(2)
     (intent,) = cluster.saga().intents
-    assert (intent.last_error, intent.unsent_us) == ("on hold (participant steps): test", 0)
+    assert intent.last_error == "on hold (participant steps): test"
+    assert intent.unsent_us == 0
 
 
 @in_cluster

@@ -65,7 +65,8 @@ async def test_only_calls_with_large_responses_reserve_memory(cluster, size_byte
     await node.end("first")
     await start_many(node, one_step(), range(20))
     await asyncio.sleep(10)
-    assert (participant.most, states(cluster)) == (most, {SagaState.COMMITTED: 21})
+    assert participant.most == most
+    assert states(cluster) == {SagaState.COMMITTED: 21}
 
 
 async def node_without_reservations(cluster):
@@ -96,7 +97,8 @@ async def test_stopping_node_leaves_a_call_that_waits_for_memory_unsent(cluster)
     await asyncio.sleep(1)
     await node.engine._supervisor.stop(1)
     (call,) = cluster.saga("late").intents
-    assert (call.attempts, participant.calls["late"]) == ((), 0)
+    assert call.attempts == ()
+    assert participant.calls["late"] == 0
     assert "AMENDS_MAX_RUNNING_BYTES" in call.waits_for
 
 
@@ -122,7 +124,8 @@ async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
 
 def test_items_are_limited_until_their_method_has_responded():
     limiter, queue = responses.ResponseLimiter(1), QueueKey("p", "m", is_action=True)
-    assert (limiter.limits("m", "each.0"), limiter.limits("m", "plain")) == (True, False)
+    assert limiter.limits("m", "each.0") is True
+    assert limiter.limits("m", "plain") is False
     for _ in range(2 * LIMIT):
         assert limiter.has_room(queue)
         limiter.acquire(queue)

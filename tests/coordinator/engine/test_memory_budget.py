@@ -163,7 +163,9 @@ async def test_sagas_that_grow_are_evicted_at_no_cost(cluster):
     assert len(node.participants.calls) == 12 * 6
     assert max(sizes) < BUDGET
     memory = node.engine._context.memory
-    assert (memory.small.used_bytes, memory.large.used_bytes, memory.large.leaving_bytes) == (0, 0, 0)
+    assert memory.small.used_bytes == 0
+    assert memory.large.used_bytes == 0
+    assert memory.large.leaving_bytes == 0
 
 
 def through(*participants):

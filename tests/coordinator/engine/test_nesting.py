@@ -80,7 +80,8 @@ async def test_rollback_reaches_a_child_under_a_hold(cluster, generations, key, 
     await wait(30 * MINUTE)
     await node.engine.commands.release_hold(key, ACTOR)
     await wait(2 * MINUTE)
-    assert (states(cluster), node.participants.calls) == ({COMPENSATED}, [])
+    assert states(cluster) == {COMPENSATED}
+    assert node.participants.calls == []
 
 
 @in_cluster
@@ -95,7 +96,8 @@ async def test_timeout_reaches_a_child_under_a_hold(cluster):
     await wait(2 * MINUTE)
     await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     await wait(30 * MINUTE)
-    assert (states(cluster), cluster.saga().failure.reason) == ({COMPENSATED}, "TIMED_OUT")
+    assert states(cluster) == {COMPENSATED}
+    assert cluster.saga().failure.reason == "TIMED_OUT"
     assert node.participants.sides("s~kid") == []
 
 
@@ -115,7 +117,8 @@ async def test_abort_that_could_not_be_sent_does_not_wait_for_the_release(cluste
     node.ledger.load_outline = stopping_once
     await node.engine.commands.abort("s", ACTOR)
     await wait(2 * MINUTE)
-    assert (states(cluster), node.ledger.load_outline) == ({COMPENSATED}, load)
+    assert states(cluster) == {COMPENSATED}
+    assert node.ledger.load_outline == load
 
 
 @in_cluster
@@ -129,7 +132,8 @@ async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
     assert cluster.saga("s~kid~kid").abort_requested
     await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     await wait(20 * MINUTE)
-    assert (states(cluster), node.participants.calls) == ({COMPENSATED}, [])
+    assert states(cluster) == {COMPENSATED}
+    assert node.participants.calls == []
 
 
 @pytest.mark.parametrize(("generations", "name"), [(1, "parent"), (2, "parent"), (2, "middle")])
@@ -142,7 +146,8 @@ async def test_hold_on_a_definition_covers_its_running_descendants(cluster, gene
     await node.engine.commands.place_hold(key, ACTOR)
     await wait(30 * MINUTE)
     child_id = "s" + "~kid" * generations
-    assert (node.participants.sides(child_id), cluster.saga("alone").state) == ([], COMMITTED)
+    assert node.participants.sides(child_id) == []
+    assert cluster.saga("alone").state == COMMITTED
     assert cluster.store.records[child_id].waits_for == key.queue
     await node.engine.commands.release_hold(key, ACTOR)
     await wait(2 * MINUTE)
@@ -202,7 +207,8 @@ async def test_default_timeout_applies_again_after_the_child(cluster):
     saga.wait_for("nobody", ScenarioInput)
     assert await approve_late(cluster, saga) == []
     await wait(5 * HOUR)
-    assert (cluster.saga().state, cluster.saga().failure.reason) == (COMPENSATED, "TIMED_OUT")
+    assert cluster.saga().state == COMPENSATED
+    assert cluster.saga().failure.reason == "TIMED_OUT"
 
 
 @in_cluster
@@ -210,7 +216,8 @@ async def test_default_timeout_calls_no_operator_for_a_pivot_that_is_within_its_
     saga = new("parent")
     saga.pivot("kid", slow_child()(saga.input))
     await approve_late(cluster, saga)
-    assert (states(cluster), list(cluster.saga().dead_letters)) == ({COMMITTED}, [])
+    assert states(cluster) == {COMMITTED}
+    assert list(cluster.saga().dead_letters) == []
 
 
 @in_cluster
@@ -297,7 +304,8 @@ async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minute
     await wait(40 * MINUTE)
     assert states(cluster) == {SagaState.RUNNING}
     await wait(80 * MINUTE)
-    assert (states(cluster), node.participants.sides("s")) == ({COMMITTED}, ["ship/action#1"])
+    assert states(cluster) == {COMMITTED}
+    assert node.participants.sides("s") == ["ship/action#1"]
 
 
 @in_cluster
@@ -312,4 +320,5 @@ async def test_default_timeout_still_ends_a_parent_after_a_restore(cluster):
     await wait(120 * MINUTE)
     assert cluster.saga().state is SagaState.RUNNING
     await wait(15 * MINUTE)
-    assert (cluster.saga().state, cluster.saga().failure.reason) == (COMPENSATED, "TIMED_OUT")
+    assert cluster.saga().state == COMPENSATED
+    assert cluster.saga().failure.reason == "TIMED_OUT"

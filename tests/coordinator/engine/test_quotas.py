@@ -157,7 +157,8 @@ async def test_recovery_respects_quotas() -> None:
         for number in range(SHARE):
             await start(node, f"quick-{number}", "quick")
             assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
-        assert (again.inside, node.running_sagas) == (SHARE, SHARE + HEAD)
+        assert again.inside == SHARE
+        assert node.running_sagas == SHARE + HEAD
         again.open.set()
         for number in range(MANY):
             assert (await node.end(f"slow-{number}")).saga.state is SagaState.COMMITTED
@@ -232,9 +233,11 @@ def test_consecutive_failures_throttle_and_each_reply_adds_a_saga() -> None:
         bank.record(answer, 1.0, 100)
     assert not bank.throttle
     bank.record(NOT_SENT, 2.0, 100)
-    assert (bank.throttle, bank.since_s) == (silence.PROBE_LIMIT, 1.0)
+    assert bank.throttle == silence.PROBE_LIMIT
+    assert bank.since_s == 1.0
     bank.record(OK, 3.0, 100)
-    assert (bank.throttle, bank.since_s) == (silence.PROBE_LIMIT + 1, 3.0)
+    assert bank.throttle == silence.PROBE_LIMIT + 1
+    assert bank.since_s == 3.0
     for _ in range(100):
         bank.record(OK, 4.0, 100)
     assert not bank.throttle
@@ -259,15 +262,21 @@ def test_reservation_holds_one_place_per_participant_until_released() -> None:
     first.move((bank, shop))
     second.move((bank,))
     third.move((bank,))
-    assert (first.held, second.held, third.held, quotas.is_wanted(bank)) == ((bank, shop), (bank,), (), True)
+    assert first.held == (bank, shop)
+    assert second.held == (bank,)
+    assert third.held == ()
+    assert quotas.is_wanted(bank)
     second.move((bank,))
     assert not freed
     second.move(())
     third.move((bank,))
-    assert (len(freed), third.held) == (1, (bank,))
+    assert len(freed) == 1
+    assert third.held == (bank,)
     for each in (first, second, third):
         each.move(())
-    assert (quotas.saga_count, quotas.wait_cause(bank, 0), quotas.wait_cause(shop, 0)) == (0, "", "")
+    assert quotas.saga_count == 0
+    assert quotas.wait_cause(bank, 0) == ""
+    assert quotas.wait_cause(shop, 0) == ""
 
 
 def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends() -> None:

@@ -148,7 +148,8 @@ async def test_telemetry_reports_joins_and_leaves(bench: Bench) -> None:
     await bench.restarted()
     await bench.registry.withdraw("shop", "i-1")
     await bench.registry.withdraw("shop", "i-1")
-    assert (bench.telemetry.announced, bench.telemetry.left) == (["i-1", "i-1"], ["i-1"])
+    assert bench.telemetry.announced == ["i-1", "i-1"]
+    assert bench.telemetry.left == ["i-1"]
 
 
 async def test_instances_in_a_stable_order_and_by_participant(bench: Bench) -> None:

@@ -43,7 +43,8 @@ async def restore(cluster, node, *, held_s=100, **settings):
     await asyncio.sleep(held_s)
     paused = replace(before.saga, format=max(before.saga.format, RECOVERY_FORMAT))  # that keeps older nodes away
     assert cluster.store.records["s"].stored.saga == paused
-    assert (cluster.store.records["s"].stored.version, node.participants.calls) == (before.version, [])
+    assert cluster.store.records["s"].stored.version == before.version
+    assert node.participants.calls == []
     return node
 
 
@@ -139,7 +140,8 @@ async def test_budgets_keep_what_was_left(cluster, kind, call_s):
     await start(first := (node := await cluster.add(answer)), saga)
     await release(node := await restore(cluster, first, answer=answer))
     await asyncio.sleep(60)
-    assert (cluster.saga().state, len(node.participants.calls)) == (SagaState.COMMITTED, 3)
+    assert cluster.saga().state == SagaState.COMMITTED
+    assert len(node.participants.calls) == 3
 
 
 @pytest.mark.slow
@@ -157,7 +159,9 @@ async def test_operator_decides_a_call_that_cannot_be_repeated(cluster, options,
     await release(node := await restore(cluster, node, answer=takes(100)))
     await asyncio.sleep(250)
     (letter,) = cluster.saga().dead_letters
-    assert (cluster.saga().state, letter.step, node.participants.calls) == (SagaState.RUNNING, "a", [])
+    assert cluster.saga().state == SagaState.RUNNING
+    assert letter.step == "a"
+    assert node.participants.calls == []
     await node.engine.commands.resolve(letter.id, ACTOR, resolution=resolution, response=b"")
     await asyncio.sleep(110)
     assert cluster.saga().state is state
@@ -176,7 +180,8 @@ async def test_commands_under_the_hold_take_effect_at_the_release(cluster):
     assert node.participants.calls == []
     await release(node)
     await asyncio.sleep(3)
-    assert (cluster.saga().state, node.participants.sides("s")) == (SagaState.COMPENSATED, ["a/compensation#1"])
+    assert cluster.saga().state == SagaState.COMPENSATED
+    assert node.participants.sides("s") == ["a/compensation#1"]
 
 
 async def restore_open_saga(cluster, role, idle_s=120):
@@ -202,7 +207,9 @@ async def wait_for_dead_letter(cluster, node):
     """Let the idle timeout, the effect's timeout and the saga's timeout pass."""
     await asyncio.sleep(200)
     saga = cluster.saga()
-    assert (saga.state, saga.due_time, node.participants.calls) == (SagaState.RUNNING, None, [])
+    assert saga.state == SagaState.RUNNING
+    assert saga.due_time is None
+    assert node.participants.calls == []
     (letter,) = [each for each in saga.dead_letters if each.closed_time is None]
     assert letter.reason is DeadLetterReason.OUTCOME_UNKNOWN
     return letter
@@ -227,7 +234,8 @@ async def test_operator_decides_when_the_client_does_not_return(cluster, role, d
     await asyncio.sleep(10)
     saga = cluster.saga()
     state = {"commit": "COMMITTED", "abort": "COMPENSATED", "terminate": "COMPENSATION_FAILED"}[decision]
-    assert (saga.state, saga.unproven) == (SagaState(state), True)
+    assert saga.state == SagaState(state)
+    assert saga.unproven
     assert saga.dead_letters[0].closed_time is not None
 
 
@@ -264,7 +272,8 @@ async def test_rollback_of_a_declared_saga_is_unproven(cluster):
     await release(node := await restore(cluster, node))
     await asyncio.sleep(70)
     ended = cluster.saga()
-    assert (ended.state, ended.unproven) == (SagaState.COMPENSATED, True)
+    assert ended.state == SagaState.COMPENSATED
+    assert ended.unproven
 
 
 @in_cluster
@@ -276,7 +285,8 @@ async def test_saga_that_is_terminated_while_paused_is_unproven(cluster):
     await start(node := await cluster.add(), saga)
     node = await restore(cluster, node)
     await node.engine.commands.terminate("s", ACTOR)
-    assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATED, True)
+    assert cluster.saga().state == SagaState.COMPENSATED
+    assert cluster.saga().unproven
 
 
 @pytest.mark.parametrize("options", [{}, *({"guarantee": each} for each in (Guarantee.BARRIER, Guarantee.NONE))])
@@ -290,4 +300,5 @@ async def test_restored_rollback_is_unproven(cluster, options):
     await node.engine.commands.terminate("s", ACTOR)
     await release(await restore(cluster, node))
     await asyncio.sleep(10)
-    assert (cluster.saga().state, cluster.saga().unproven) == (SagaState.COMPENSATION_FAILED, True)
+    assert cluster.saga().state == SagaState.COMPENSATION_FAILED
+    assert cluster.saga().unproven

@@ -61,7 +61,9 @@ async def test_purge_evicts_cached_sagas() -> None:
         await node.start("s", "a", payload=b"\x0a\x01x")
         await eventually(lambda: bool(node.telemetry.purged), what="it is purged")
         end = await node.end("s")
-        assert (end.saga.state, end.saga.input, end.saga.intents) == (SagaState.COMMITTED, b"", ())
+        assert end.saga.state == SagaState.COMMITTED
+        assert end.saga.input == b""
+        assert end.saga.intents == ()
         assert end.purged is not None
 
 
@@ -84,7 +86,8 @@ async def test_zero_retention_never_purges() -> None:
         await node.end("s")
     assert ledger.faults
     record = ledger.store.records[SagaId("s")]
-    assert (record.stored.purged, len(record.stored.saga.intents)) == (None, 2)
+    assert record.stored.purged is None
+    assert len(record.stored.saga.intents) == 2
 
 
 class DeletingLedger(MemoryLedger):
@@ -110,7 +113,8 @@ async def test_large_family_is_deleted_in_batches_with_its_root_last() -> None:
         await ledger.start(new(replace(saga("s"), **ended)))
         await eventually(lambda: node.telemetry.deleted == [MANY + 1], what="all are deleted")
     assert [len(batch) for batch in ledger.batches] == [100, 100, 100, 51]
-    assert (ledger.batches[-1][-1], ledger.store.records) == ("s", {})
+    assert ledger.batches[-1][-1] == "s"
+    assert ledger.store.records == {}
 
 
 async def test_deleted_saga_is_not_served_from_a_cache() -> None:

@@ -44,9 +44,13 @@ async def test_static_participants_outlive_restarts(bench: Bench) -> None:
     await bench.registry.put_static(static())
     again = await bench.restarted()
     (row,) = again.instances(service=SERVICE, participant="bank")
-    assert (row.address, row.capacity, row.connection) == ("dns:///bank.example:443", 7, CONNECTION)
+    assert row.address == "dns:///bank.example:443"
+    assert row.capacity == 7
+    assert row.connection == CONNECTION
     (listed,) = again.participants()
-    assert (listed.instances, listed.connection, listed.participant.services) == ((), CONNECTION, (SERVICE,))
+    assert listed.instances == ()
+    assert listed.connection == CONNECTION
+    assert listed.participant.services == (SERVICE,)
     assert listed.participant.created_time < listed.participant.updated_time
 
 
@@ -87,7 +91,9 @@ async def test_removal_is_durable_and_frees_the_name(bench: Bench) -> None:
     assert bench.addresses() != []
     await bench.registry.remove_static("bank")
     await bench.registry.remove_static("bank")
-    assert (bench.addresses(), bench.registry.participants(), bench.registry.schemas()) == ([], [], {})
+    assert bench.addresses() == []
+    assert bench.registry.participants() == []
+    assert bench.registry.schemas() == {}
     assert (await bench.restarted()).participants() == []
     await bench.registry.announce(announcement("bank"))
 

@@ -75,12 +75,14 @@ def test_compensation_is_parked_and_a_retry_finishes_it():
     async def story(rehearsal):
         assert isinstance(await rehearsal.run(failing(work(Job(60))), Job(), saga_id="s"), CompensationFailed)
         [letter] = (await rehearsal.settled("s")).dead_letters
-        assert (letter.reason, letter.last_error) == (letter.REASON_BUDGET_SPENT, "not now")
+        assert letter.reason == letter.REASON_BUDGET_SPENT
+        assert letter.last_error == "not now"
         assert BUDGET_S - 2 <= now_s() <= 2 * BUDGET_S
         await asyncio.sleep(60)
         await rehearsal.retry(letter.dead_letter_id)
         ended = await rehearsal.settled("s")
-        assert (ended.state, ended.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, False)
+        assert ended.state == saga_pb2.Saga.STATE_COMPENSATED
+        assert not ended.unproven
 
     rehearse(story)
 

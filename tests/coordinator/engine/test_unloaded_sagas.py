@@ -44,7 +44,10 @@ async def hand_over(cluster, node, how):
         peer = await cluster.add()
     await asyncio.sleep(HANDOVER_S)
     found = cluster.store.records["s"].stored
-    assert (found.saga, found.version, found.owner, found.crash_count) == (before.saga, before.version, None, 0)
+    assert found.saga == before.saga
+    assert found.version == before.version
+    assert found.owner is None
+    assert found.crash_count == 0
     return peer
 
 

@@ -132,7 +132,8 @@ async def test_stopping_node_leaves_the_next_call_without_an_attempt(cluster):
     node = await Mailroom(1, limited=("Sell",)).join(cluster)
     await start(node, sale(then_mail=True))
     await node.engine.stop(5)
-    assert (call_of(cluster, "s000").attempts, call_of(cluster, "s000", "sell").state) == ((), IntentState.SUCCEEDED)
+    assert call_of(cluster, "s000").attempts == ()
+    assert call_of(cluster, "s000", "sell").state == IntentState.SUCCEEDED
 
 
 @in_cluster
@@ -153,7 +154,8 @@ async def test_retry_goes_ahead_of_the_backlog_and_its_unknown_attempt_stays_unk
     await asyncio.sleep(4.5)
     assert room.received[:4] == [ids[0], ids[1], ids[0], ids[0]]
     call = call_of(cluster, ids[0])
-    assert (call.unsettled, [each.outcome for each in call.attempts]) == (True, [Outcome.UNKNOWN, Outcome.REJECTED])
+    assert call.unsettled
+    assert [each.outcome for each in call.attempts] == [Outcome.UNKNOWN, Outcome.REJECTED]
     assert cluster.saga(ids[0]).state is SagaState.RUNNING
 
 
@@ -196,7 +198,9 @@ async def test_waiting_call_is_dropped_by_a_rollback(cluster, cause, index):
         await node.engine.commands.abort(saga_id, ACTOR)
     await asyncio.sleep(1 if cause == "abort" else 62)
     ended = cluster.saga(saga_id)
-    assert (ended.state, ended.unproven, node.participants.sides(saga_id)) == (SagaState.COMPENSATED, False, [])
+    assert ended.state == SagaState.COMPENSATED
+    assert not ended.unproven
+    assert node.participants.sides(saga_id) == []
 
 
 @in_cluster
@@ -343,7 +347,8 @@ async def test_only_a_waiting_retry_is_stalled(cluster):
     assert {queue.name: count for queue, count in measures.queued.items()} == {
         "a slot for waiting.Post/Send at steps": len(ids)
     }
-    assert (measures.oldest_due_time, measures.oldest_stalled_time) == (None, cluster.saga(ids[0]).progress_time)
+    assert measures.oldest_due_time is None
+    assert measures.oldest_stalled_time == cluster.saga(ids[0]).progress_time
 
 
 @in_cluster
@@ -363,4 +368,6 @@ async def test_claim_that_overtakes_the_reply_to_an_insert_starts_no_second_exec
     ledger.start = reply_late
     await start(node, mail(), prefix="late")
     await asyncio.sleep(10)
-    assert (had_executor, mailroom.received, node.participants.slots) == ([False], ["first000", "late000"], [])
+    assert had_executor == [False]
+    assert mailroom.received == ["first000", "late000"]
+    assert node.participants.slots == []

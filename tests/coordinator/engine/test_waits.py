@@ -77,7 +77,8 @@ async def test_queue_that_stands_still_is_stalled_at_every_node_without_a_write(
         assert await gauge_s(node) == pytest.approx(70, abs=2)
         assert "none of these calls has been answered for" in await causes(node, ids[-1])
         (queue,) = await node.engine.waits.reports()
-        assert (queue.length, queue.rate) == (len(ids), 0)
+        assert queue.length == len(ids)
+        assert queue.rate == 0
     assert write_count(cluster) == writes
     room.capacity = 1
     await assert_drains_without_stalls(reader, ids, stale_text="answered")

@@ -251,7 +251,8 @@ async def test_timed_out_wait_returns_the_latest_version() -> None:
         ledger.change(SAGA, state=SagaState.COMPENSATING)
         received = await asyncio.wait_for(wait, BOUND_S)
         assert received is not None
-        assert (received.version, received.saga.state) == (3, SagaState.COMPENSATING)
+        assert received.version == 3
+        assert received.saga.state == SagaState.COMPENSATING
 
 
 async def test_polls_are_batched_round_robin() -> None:
@@ -277,7 +278,8 @@ async def test_slow_reader_gets_only_the_latest_version() -> None:
             gates.let("a/action", "b/action", "c/action")
             await node.end("s")
             newest = await anext(changes)
-            assert (newest.version, newest.saga.state) == (4, SagaState.COMMITTED)
+            assert newest.version == 4
+            assert newest.saga.state == SagaState.COMMITTED
             with pytest.raises(StopAsyncIteration):
                 await anext(changes)
 

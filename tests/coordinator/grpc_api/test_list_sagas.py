@@ -102,8 +102,12 @@ async def test_list_includes_progress_fields(served: Served) -> None:
     await served.runner.end("s-1")
     await start(served, "s-2")
     running, ended = (await served.sagas.ListSagas(pb.ListSagasRequest())).sagas
-    assert (running.step_count, running.succeeded_step_count, running.write_count) == (1, 0, 1)
-    assert (ended.step_count, ended.succeeded_step_count, ended.write_count) == (1, 1, 2)
+    assert running.step_count == 1
+    assert running.succeeded_step_count == 0
+    assert running.write_count == 1
+    assert ended.step_count == 1
+    assert ended.succeeded_step_count == 1
+    assert ended.write_count == 2
     assert ended.progress_time == begun
 
 
@@ -134,7 +138,8 @@ async def test_invalid_filters_are_reported_together(served: Served) -> None:
 
 async def test_without_waits_requires_stalled_for(served):
     refusal = await refused(served.sagas.ListSagas(pb.ListSagasRequest(without_waits=True)))
-    assert (refusal.code, list(refusal.paths)) == (grpc.StatusCode.INVALID_ARGUMENT, ["without_waits"])
+    assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert list(refusal.paths) == ["without_waits"]
 
 
 async def test_page_token_is_tied_to_its_filters(served: Served) -> None:
@@ -147,7 +152,8 @@ async def test_page_token_is_tied_to_its_filters(served: Served) -> None:
     assert await listed(served, again) == ["s-1", "s-0"]
     other = pb.ListSagasRequest(definition_name="errand", page_token=first.next_page_token)
     refusal = await refused(served.sagas.ListSagas(other))
-    assert (refusal.code, refusal.paths) == (grpc.StatusCode.INVALID_ARGUMENT, ("page_token",))
+    assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert refusal.paths == ("page_token",)
 
 
 async def test_large_sagas_shorten_the_page(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:

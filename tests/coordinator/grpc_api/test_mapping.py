@@ -25,7 +25,8 @@ def test_saga_with_intents_and_dead_letters() -> None:
     action, undo = message.intents
     sent, answered = scenario_pb2.DoRequest(), scenario_pb2.DoResponse()
     assert action.request.Unpack(sent)
-    assert (sent.name, sent.amount) == ("a", 7)
+    assert sent.name == "a"
+    assert sent.amount == 7
     assert action.response.Unpack(answered)
     assert answered.effect_id == "e-1"
     assert action.participant == "steps"
@@ -90,7 +91,8 @@ def test_unbuilt_request_is_unset() -> None:
 def test_definition_has_version_and_create_time() -> None:
     stored = stored_errand()
     message = definition_message(stored)
-    assert (message.name, message.version) == ("errand", stored.version)
+    assert message.name == "errand"
+    assert message.version == stored.version
     assert message.create_time.ToMicroseconds() == NOW
     assert message.steps[0].compensation.method == "scenario.v1.StepService/Undo"
     assert {file.name for file in message.descriptors.file} <= {file.name for file in errand().descriptors.file}

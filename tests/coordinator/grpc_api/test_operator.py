@@ -38,7 +38,8 @@ async def test_every_invalid_field_is_reported(served: Served) -> None:
     long, huge = "x" * 600, AnyMessage(type_url="a.b/c.D", value=bytes(PAYLOAD_LIMIT_BYTES + 1))
     resolving = pb.ResolveDeadLetterRequest(dead_letter_id="x" * 300, reason=long, claimed_actor=long, response=huge)
     refusal = await refused(served.operator.ResolveDeadLetter(resolving))
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
     assert set(refusal.paths) == {"dead_letter_id", "resolution", "response", "reason", "claimed_actor"}
     retrying = await refused(served.operator.RetryDeadLetter(pb.RetryDeadLetterRequest(reason="  ")))
     assert set(retrying.paths) == {"dead_letter_id", "reason"}
@@ -75,7 +76,8 @@ async def test_audit_records_peer_and_claimed_actor(served: Served) -> None:
     }
     assert all(entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:") for entry in answer.audit_entries)
     retried = next(entry for entry in answer.audit_entries if entry.verb == "RetryDeadLetter")
-    assert (retried.dead_letter_id, retried.details_json) == (letter, '{"forced": false}')
+    assert retried.dead_letter_id == letter
+    assert retried.details_json == '{"forced": false}'
 
 
 async def test_dead_letters_and_audit_entries_are_paginated(served: Served) -> None:
@@ -105,7 +107,8 @@ async def test_saga_level_dead_letter_can_be_retried_but_not_resolved(served: Se
         dead_letter_id=letter, resolution=saga_pb2.RESOLUTION_HAPPENED, reason="I think so"
     )
     refusal = await refused(served.operator.ResolveDeadLetter(resolving))
-    assert (refusal.code, refusal.reason) == (Code.FAILED_PRECONDITION, "RESOLUTION_REFUSED")
+    assert refusal.code == Code.FAILED_PRECONDITION
+    assert refusal.reason == "RESOLUTION_REFUSED"
     resolving.response.CopyFrom(AnyMessage(type_url="type.googleapis.com/scenario.v1.DoResponse"))
     assert (await refused(served.operator.ResolveDeadLetter(resolving))).paths == ("response",)
     retrying = pb.RetryDeadLetterRequest(dead_letter_id=letter, reason="mended")
@@ -127,6 +130,7 @@ async def test_errors_hide_driver_messages(served: Served, fault: type[Exception
     refusal = await refused(
         served.operator.RetryDeadLetter(pb.RetryDeadLetterRequest(dead_letter_id=letter, reason="again"))
     )
-    assert (refusal.code, refusal.reason) == (code, reason)
+    assert refusal.code == code
+    assert refusal.reason == reason
     assert "secret" not in refusal.message
     served.ledger.fault = None

@@ -71,7 +71,8 @@ async def port_of(running: Running) -> int:
 async def startup_errors(running: Running) -> list[str]:
     """Return the error lines of a failed start, after checking for exit code 1, no output and no traceback."""
     code = await asyncio.wait_for(running.process.wait(), BOUND_S)
-    assert (code, await running.process.stdout.readline()) == (1, b"")
+    assert code == 1
+    assert await running.process.stdout.readline() == b""
     err = running.errors.read_text()
     assert "Traceback" not in err
     return [line for line in err.splitlines() if line.startswith("amends: ")]
@@ -86,7 +87,8 @@ def test_signals_exit_with_code_zero(tmp_path: Path, number: signal.Signals) -> 
         assert running.stdout.readline().startswith(READY), running.communicate(timeout=BOUND_S)
         running.send_signal(number)
         out, err = running.communicate(timeout=BOUND_S)
-    assert (running.returncode, out) == (0, "")
+    assert running.returncode == 0
+    assert out == ""
     assert "Traceback" not in err
     assert "node stopped" in err
     assert re.search(r"name is like that of a setting .*AMENDS_PORT.*AMENDS_PROT", err)

@@ -40,7 +40,8 @@ async def test_invalid_registration_reports_every_field(served: Served) -> None:
         name="Steps", services=["a/b"], instance=pb.ParticipantInstance(address="unix:x", capacity=-1)
     )
     refusal = await refused(served.registry.RegisterParticipant(request))
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
     assert refusal.paths == (
         "name",
         "services[0]",
@@ -62,24 +63,29 @@ async def test_descriptor_conflict_is_failed_precondition(served: Served) -> Non
     request = announcement()
     request.descriptors.CopyFrom(other_file())
     refusal = await refused(served.registry.RegisterParticipant(request))
-    assert (refusal.code, refusal.reason) == (Code.FAILED_PRECONDITION, "DESCRIPTOR_CONFLICT")
+    assert refusal.code == Code.FAILED_PRECONDITION
+    assert refusal.reason == "DESCRIPTOR_CONFLICT"
     request.descriptors.CopyFrom(scenario_files())
     await served.registry.RegisterParticipant(request)
 
 
 async def test_missing_descriptors_are_reported(served: Served) -> None:
     unknown = await refused(served.registry.RegisterParticipant(announcement()))
-    assert (unknown.code, unknown.reason, unknown.resource) == (Code.NOT_FOUND, "PARTICIPANT_NOT_FOUND", "other")
+    assert unknown.code == Code.NOT_FOUND
+    assert unknown.reason == "PARTICIPANT_NOT_FOUND"
+    assert unknown.resource == "other"
     request = announcement()
     request.services.append("a.B")
     request.descriptors.CopyFrom(scenario_files())
     undescribed = await refused(served.registry.RegisterParticipant(request))
-    assert (undescribed.reason, undescribed.paths) == ("INVALID_REQUEST", ("services[1]",))
+    assert undescribed.reason == "INVALID_REQUEST"
+    assert undescribed.paths == ("services[1]",)
     del request.services[1]
     for file in request.descriptors.file:
         file.dependency.append("not/there.proto")
     broken = await refused(served.registry.RegisterParticipant(request))
-    assert (broken.reason, broken.paths) == ("INVALID_REQUEST", ("descriptors",))
+    assert broken.reason == "INVALID_REQUEST"
+    assert broken.paths == ("descriptors",)
 
 
 async def test_descriptors_obey_the_payload_limit(served: Served) -> None:

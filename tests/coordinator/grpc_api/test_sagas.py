@@ -113,7 +113,8 @@ async def test_large_definitions_shorten_the_page(served: Served) -> None:
 async def test_invalid_definition_page_token_is_refused(served: Served) -> None:
     for token in ("x", encoded_token("1/order"), encoded_token("1/order/zz")):
         refusal = await refused(served.sagas.ListSagaDefinitions(pb.ListSagaDefinitionsRequest(page_token=token)))
-        assert (refusal.code, refusal.paths) == (Code.INVALID_ARGUMENT, ("page_token",))
+        assert refusal.code == Code.INVALID_ARGUMENT
+        assert refusal.paths == ("page_token",)
 
 
 async def test_invalid_definition_reports_every_violation(served: Served) -> None:
@@ -124,10 +125,13 @@ async def test_invalid_definition_reports_every_violation(served: Served) -> Non
     refusal = await refused(
         served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
     )
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_DEFINITION")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_DEFINITION"
     assert {"output_type", "steps[0].action.method", "timeout"} <= set(refusal.paths)
     missing = await refused(served.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name="errand")))
-    assert (missing.code, missing.reason, missing.resource) == (Code.NOT_FOUND, "DEFINITION_NOT_FOUND", "errand")
+    assert missing.code == Code.NOT_FOUND
+    assert missing.reason == "DEFINITION_NOT_FOUND"
+    assert missing.resource == "errand"
 
 
 async def test_started_saga_keeps_input_labels_and_trace(served: Served) -> None:
@@ -139,7 +143,9 @@ async def test_started_saga_keeps_input_labels_and_trace(served: Served) -> None
     saga = (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
     assert started.started
     assert started.saga == saga
-    assert (saga.state, saga.definition_version, saga.traceparent) == (saga_pb2.Saga.STATE_RUNNING, version, PARENT)
+    assert saga.state == saga_pb2.Saga.STATE_RUNNING
+    assert saga.definition_version == version
+    assert saga.traceparent == PARENT
     assert dict(saga.labels) == {"shop": "one"}
     assert saga.input == request.input
     assert served.runner.started[0].tracestate == "a=1"
@@ -161,7 +167,8 @@ async def test_repeated_start_returns_the_existing_saga(served: Served) -> None:
     assert not again.started
     await served.runner.end("s-1")
     ended = await served.sagas.StartSaga(start_request())
-    assert (ended.started, ended.saga.state) == (False, saga_pb2.Saga.STATE_COMMITTED)
+    assert ended.started is False
+    assert ended.saga.state == saga_pb2.Saga.STATE_COMMITTED
 
 
 async def test_repeated_start_ignores_a_newer_definition_version(served: Served) -> None:
@@ -172,9 +179,11 @@ async def test_repeated_start_ignores_a_newer_definition_version(served: Served)
     served.clock.advance(1)
     await served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=newer))
     again = await served.sagas.StartSaga(start_request())
-    assert (again.started, again.saga.definition_version) == (False, version)
+    assert again.started is False
+    assert again.saga.definition_version == version
     fresh = await refused(served.sagas.StartSaga(start_request("s-2")))
-    assert (fresh.reason, fresh.paths) == ("INVALID_PAYLOAD", ("input",))
+    assert fresh.reason == "INVALID_PAYLOAD"
+    assert fresh.paths == ("input",)
 
 
 async def test_input_must_choose_a_participant(served: Served) -> None:
@@ -186,7 +195,9 @@ async def test_input_must_choose_a_participant(served: Served) -> None:
     served.clock.advance(1)
     await served.sagas.RegisterSagaDefinition(choosing)
     refusal = await refused(served.sagas.StartSaga(start_request("s-2", payload=nameless)))
-    assert (refusal.code, refusal.reason, refusal.paths) == (Code.INVALID_ARGUMENT, "INVALID_PAYLOAD", ("input.name",))
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_PAYLOAD"
+    assert refusal.paths == ("input.name",)
     assert len(served.runner.started) == 1
     assert not (await served.sagas.StartSaga(start_request(payload=nameless))).started
     good = scenario_pb2.DoRequest(name="bank-a", amount=10)
@@ -205,9 +216,12 @@ async def test_id_in_use_is_refused(served: Served, difference: str) -> None:
         "definition": start_request(name="other"),
     }
     refusal = await refused(served.sagas.StartSaga(others[difference]))
-    assert (refusal.code, refusal.reason, refusal.resource) == (Code.ALREADY_EXISTS, "SAGA_ID_IN_USE", "s-1")
+    assert refusal.code == Code.ALREADY_EXISTS
+    assert refusal.reason == "SAGA_ID_IN_USE"
+    assert refusal.resource == "s-1"
     saga = (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
-    assert (saga.definition_name, saga.input) == ("errand", start_request().input)
+    assert saga.definition_name == "errand"
+    assert saga.input == start_request().input
 
 
 async def test_concurrent_starts_create_one_saga(served: Served) -> None:
@@ -240,7 +254,8 @@ async def test_invalid_start_reports_every_field(served: Served) -> None:
     request.labels["Big"] = ""
     request.input.value = b"x" * (PAYLOAD_LIMIT_BYTES + 1)
     refusal = await refused(served.sagas.StartSaga(request))
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
     assert refusal.paths == ("saga_id", "definition_name", "definition_version", "input", "labels['Big']")
     assert not served.runner.started
 
@@ -252,7 +267,9 @@ async def test_wrong_or_corrupt_input_is_refused(served: Served, type_name: str,
     request.input.type_url = f"type.googleapis.com/{type_name}"
     request.input.value = value
     refusal = await refused(served.sagas.StartSaga(request))
-    assert (refusal.code, refusal.reason, refusal.paths) == (Code.INVALID_ARGUMENT, "INVALID_PAYLOAD", ("input",))
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_PAYLOAD"
+    assert refusal.paths == ("input",)
     assert not served.runner.started
 
 
@@ -262,9 +279,12 @@ async def test_unknown_saga_and_definition_are_not_found(served: Served) -> None
         served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="s-9")),
     ):
         refusal = await refused(call)
-        assert (refusal.code, refusal.reason, refusal.resource) == (Code.NOT_FOUND, "SAGA_NOT_FOUND", "s-9")
+        assert refusal.code == Code.NOT_FOUND
+        assert refusal.reason == "SAGA_NOT_FOUND"
+        assert refusal.resource == "s-9"
     refusal = await refused(served.sagas.StartSaga(start_request()))
-    assert (refusal.code, refusal.reason) == (Code.NOT_FOUND, "DEFINITION_NOT_FOUND")
+    assert refusal.code == Code.NOT_FOUND
+    assert refusal.reason == "DEFINITION_NOT_FOUND"
 
 
 async def test_start_survives_client_disconnect(served: Served) -> None:
@@ -300,7 +320,8 @@ async def test_wait_returns_the_current_state_on_timeout(served: Served) -> None
     assert (await served.sagas.WaitSaga(request)).saga.state == saga_pb2.Saga.STATE_RUNNING
     odd = pb.WaitSagaRequest(saga_id="s-1", wait_timeout=Duration(seconds=61))
     refusal = await refused(served.sagas.WaitSaga(odd))
-    assert (refusal.reason, refusal.paths) == ("INVALID_REQUEST", ("wait_timeout",))
+    assert refusal.reason == "INVALID_REQUEST"
+    assert refusal.paths == ("wait_timeout",)
 
 
 async def test_sagas_are_paginated_without_gaps(served: Served) -> None:

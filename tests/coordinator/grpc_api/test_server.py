@@ -55,13 +55,15 @@ async def test_every_method_is_implemented(served: Served, method: MethodDescrip
         await call(served.channel, method, request)
         return
     refusal = await refused(call(served.channel, method, request))
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 async def test_unparsable_request_is_invalid_argument(served: Served, method: MethodDescriptor) -> None:
     refusal = await refused(call(served.channel, method, b"\xff\xff\xff"))
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
 
 
 @pytest.mark.parametrize(
@@ -79,7 +81,8 @@ async def test_unexpected_error_is_logged_and_masked(served: Served, capsys: pyt
     """Covers L2."""
     served.ledger.fault = ZeroDivisionError("the secret of the ledger")
     refusal = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
-    assert (refusal.code, refusal.reason) == (Code.INTERNAL, "COORDINATOR_FAULT")
+    assert refusal.code == Code.INTERNAL
+    assert refusal.reason == "COORDINATOR_FAULT"
     assert "secret" not in refusal.message
     assert "ZeroDivisionError" in "".join(capsys.readouterr())
     served.ledger.fault = None
@@ -89,7 +92,9 @@ async def test_unexpected_error_is_logged_and_masked(served: Served, capsys: pyt
 async def test_ledger_outage_is_unavailable(served: Served) -> None:
     served.ledger.fault = LedgerUnavailableError("postgresql://user:password@db")
     refusal = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
-    assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "LEDGER_UNAVAILABLE", 1)
+    assert refusal.code == Code.UNAVAILABLE
+    assert refusal.reason == "LEDGER_UNAVAILABLE"
+    assert refusal.retry_s == 1
     assert "password" not in refusal.message
 
 
@@ -148,7 +153,8 @@ async def test_shutdown_finishes_requests_in_flight(served: Served) -> None:
     late = None
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
-    assert (late.code, late.retry_s) == (Code.UNAVAILABLE, 1)
+    assert late.code == Code.UNAVAILABLE
+    assert late.retry_s == 1
     assert await health(served, "") == health_pb2.HealthCheckResponse.NOT_SERVING
     served.runner.unblocked.set()
     assert (await in_flight).started
@@ -159,7 +165,9 @@ async def test_stopping_engine_is_unavailable(served: Served) -> None:
     await served.register()
     served.runner.stopping = True
     refusal = await refused(served.sagas.StartSaga(start_request()))
-    assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "STOPPING", 1)
+    assert refusal.code == Code.UNAVAILABLE
+    assert refusal.reason == "STOPPING"
+    assert refusal.retry_s == 1
 
 
 async def test_shutdown_cancels_open_streams(served: Served) -> None:

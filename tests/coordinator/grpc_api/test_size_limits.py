@@ -118,4 +118,5 @@ async def test_long_errors_pass_through_nginx(served, character):
     with nginx(f"127.0.0.1:{served.port}") as proxy:
         async with grpc.aio.insecure_channel(proxy.address) as channel:
             refusal = await refused(saga_service_pb2_grpc.SagaServiceStub(channel).StartSaga(request))
-    assert (refusal.reason, refusal.paths[0]) == ("INVALID_REQUEST", "labels")
+    assert refusal.reason == "INVALID_REQUEST"
+    assert refusal.paths[0] == "labels"

@@ -22,4 +22,5 @@ async def test_stored_start_succeeds_even_if_waiting_fails(served: Served) -> No
     request.wait_timeout.CopyFrom(Duration(seconds=5))
     answer = await served.sagas.StartSaga(request)
     assert answer.started
-    assert (answer.saga.saga_id, answer.saga.state) == ("s-1", saga_pb2.Saga.STATE_RUNNING)
+    assert answer.saga.saga_id == "s-1"
+    assert answer.saga.state == saga_pb2.Saga.STATE_RUNNING

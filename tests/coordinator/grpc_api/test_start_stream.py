@@ -234,7 +234,8 @@ async def test_malformed_frame_ends_only_its_stream(stream: Stream, served: Serv
         await call.write(data)
         await call.read()
         refusal = await refused(call.read())
-        assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+        assert refusal.code == Code.INVALID_ARGUMENT
+        assert refusal.reason == "INVALID_REQUEST"
     await stream.send(start(1, start_request("s-2")))
     assert answer((await stream.ends(1))[1]).started
 
@@ -269,7 +270,9 @@ async def test_new_stream_is_refused_during_shutdown(served: Served) -> None:
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(GetSagaRequest(saga_id="s-1")))
     refusal = await refused(Stream(served.channel).hello())
-    assert (refusal.code, refusal.reason, refusal.retry_s) == (Code.UNAVAILABLE, "STOPPING", 1)
+    assert refusal.code == Code.UNAVAILABLE
+    assert refusal.reason == "STOPPING"
+    assert refusal.retry_s == 1
     served.runner.unblocked.set()
     await holding
     await stopping
@@ -342,7 +345,8 @@ async def test_oversized_responses_fall_back_to_unary_calls(served: Served, monk
         await stream.hello()
         await stream.send(start(1, start_request("s-1", payload=LARGE)), start(2, start_request("s-2")))
         ends = await stream.ends(2)
-        assert (ends[1].response, ends[1].status) == (b"", b"")
+        assert ends[1].response == b""
+        assert ends[1].status == b""
         assert answer(ends[2]).started
         monkeypatch.setattr(start_stream, "UNREAD_BYTES", 0)
         await stream.send(start(3, start_request("s-3")))

@@ -33,7 +33,8 @@ async def test_add_list_update_remove(served: Served) -> None:
     assert answer.participant.services == [SERVICE]
     (shown,) = await listed(served)
     assert shown == answer.participant
-    assert (dict(shown.connection.headers), shown.connection.capacity) == ({"x-tenant": ""}, 5)
+    assert dict(shown.connection.headers) == {"x-tenant": ""}
+    assert shown.connection.capacity == 5
     assert "quiet" not in str(shown)
     await served.registry.RegisterParticipant(static_request(target="dns:///bank.example:444"))
     assert [each.connection.target for each in await listed(served)] == ["dns:///bank.example:444"]
@@ -45,9 +46,11 @@ async def test_add_list_update_remove(served: Served) -> None:
 async def test_static_and_self_registering_participants_cannot_share_a_name(served: Served) -> None:
     await served.announce()
     taken = await refused(served.registry.RegisterParticipant(static_request("steps")))
-    assert (taken.code, taken.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_KIND")
+    assert taken.code == Code.FAILED_PRECONDITION
+    assert taken.reason == "PARTICIPANT_KIND"
     whole = await refused(served.registry.DeregisterParticipant(pb.DeregisterParticipantRequest(name="steps")))
-    assert (whole.code, whole.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_KIND")
+    assert whole.code == Code.FAILED_PRECONDITION
+    assert whole.reason == "PARTICIPANT_KIND"
     await served.registry.RegisterParticipant(static_request())
     announcing = pb.RegisterParticipantRequest(
         name="bank",
@@ -56,7 +59,8 @@ async def test_static_and_self_registering_participants_cannot_share_a_name(serv
         descriptors=scenario_files(),
     )
     other = await refused(served.registry.RegisterParticipant(announcing))
-    assert (other.code, other.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_KIND")
+    assert other.code == Code.FAILED_PRECONDITION
+    assert other.reason == "PARTICIPANT_KIND"
     assert [each.name for each in await listed(served)] == ["bank", "steps"]
 
 
@@ -77,7 +81,8 @@ async def test_every_violation_is_reported_without_header_values(served: Served)
     request.services.append("a/b")
     request.instance.instance_id = "i-1"
     refusal = await refused(served.registry.RegisterParticipant(request))
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
     assert refusal.paths == (
         "instance",
         "connection.target",
@@ -116,7 +121,8 @@ async def test_invalid_connection_is_refused(
     served: Served, connection: dict[str, object], paths: tuple[str, ...]
 ) -> None:
     refusal = await refused(served.registry.RegisterParticipant(static_request(**connection)))
-    assert (refusal.code, refusal.paths) == (Code.INVALID_ARGUMENT, paths)
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.paths == paths
 
 
 async def test_missing_secret_files_fail_at_registration(served: Served) -> None:
@@ -134,11 +140,13 @@ async def test_services_must_be_in_the_descriptors(served: Served) -> None:
     request = static_request()
     request.services.extend([SERVICE, "a.B"])
     refusal = await refused(served.registry.RegisterParticipant(request))
-    assert (refusal.code, refusal.paths) == (Code.INVALID_ARGUMENT, ("services[1]",))
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.paths == ("services[1]",)
 
 
 async def test_unreachable_target_is_reported(served: Served) -> None:
     request = pb.RegisterParticipantRequest(name="bank", connection=pb.StaticConnection(target=CLOSED_ADDRESS))
     refusal = await refused(served.registry.RegisterParticipant(request))
-    assert (refusal.code, refusal.reason) == (Code.FAILED_PRECONDITION, "PARTICIPANT_NOT_DESCRIBED")
+    assert refusal.code == Code.FAILED_PRECONDITION
+    assert refusal.reason == "PARTICIPANT_NOT_DESCRIBED"
     assert f"{CLOSED_ADDRESS} failed the reflection request (UNAVAILABLE: " in refusal.message

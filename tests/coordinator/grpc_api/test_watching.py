@@ -47,7 +47,8 @@ async def test_saga_is_streamed_until_it_ends(served: Served) -> None:
     known = aiter(watch(served, known=first.saga.write_count))
     await served.runner.end("s-1")
     last = await anext(messages)
-    assert (last.saga.state, last.saga.write_count) == (saga_pb2.Saga.STATE_COMMITTED, 2)
+    assert last.saga.state == saga_pb2.Saga.STATE_COMMITTED
+    assert last.saga.write_count == 2
     assert [message.saga.write_count async for message in messages] == []
     assert await stream.code() is Code.OK
     assert [message.saga.write_count async for message in known] == [2]
@@ -107,16 +108,20 @@ async def test_stream_errors_carry_a_reason(
     await served.runner.refuse_watchers(error())
     for asked in (stream, watch(served)):
         refusal = await refused(asked.read())
-        assert (refusal.code, refusal.reason) == (code, reason)
+        assert refusal.code == code
+        assert refusal.reason == reason
         assert "secret" not in refusal.message
 
 
 async def test_invalid_request_and_unknown_saga_are_refused(served: Served) -> None:
     refusal = await refused(watch(served, "a b", known=-1).read())
-    assert (refusal.code, refusal.reason) == (Code.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == Code.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
     assert refusal.paths == ("saga_id", "known_write_count")
     missing = await refused(watch(served, "nobody").read())
-    assert (missing.code, missing.reason, missing.resource) == (Code.NOT_FOUND, "SAGA_NOT_FOUND", "nobody")
+    assert missing.code == Code.NOT_FOUND
+    assert missing.reason == "SAGA_NOT_FOUND"
+    assert missing.resource == "nobody"
 
 
 async def test_blocked_reader_does_not_delay_shutdown(served: Served, caplog: pytest.LogCaptureFixture) -> None:

@@ -21,4 +21,5 @@ STORED = {
 
 @pytest.mark.parametrize(("column", "reason"), STORED.items())
 def test_stored_form(column, reason):
-    assert (waiting.to_column(reason), waiting.from_column(column)) == (column, reason)
+    assert waiting.to_column(reason) == column
+    assert waiting.from_column(column) == reason

@@ -170,7 +170,8 @@ async def run_shell_command(command: str, scene: AlertScenario) -> None:
         "sh", "-c", filled_in(command, scene), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     ) as running:
         output, _ = await running.communicate()
-    assert (running.returncode, output != b"") == (0, True), f"{command}\n{output.decode()}"
+    assert running.returncode == 0, f"{command}\n{output.decode()}"
+    assert output != b"", f"{command}\n{output.decode()}"
 
 
 def filled_in(command: str, scene: AlertScenario) -> str:

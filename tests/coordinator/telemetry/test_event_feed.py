@@ -102,8 +102,11 @@ async def test_unknown_outcome_is_emitted_immediately(saga: Saga) -> None:
     observer.telemetry.intent_moved(saga, pending_intent(saga, attempt(1, Outcome.UNKNOWN), again=again))
     (ended,) = observer.events
     assert isinstance(ended, feed.CallEnded)
-    assert (ended.outcome, ended.retry_in_us, ended.duration_us) == (Outcome.UNKNOWN, 100_000, 7_000)
-    assert (ended.status_code, ended.error) == ("INTERNAL", "did it forget to return?")
+    assert ended.outcome == Outcome.UNKNOWN
+    assert ended.retry_in_us == 100_000
+    assert ended.duration_us == 7_000
+    assert ended.status_code == "INTERNAL"
+    assert ended.error == "did it forget to return?"
 
 
 @pytest.mark.parametrize(("state", "in_doubt"), [(IntentState.PENDING, True), (IntentState.SUCCEEDED, False)])
@@ -142,7 +145,8 @@ async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
     observer.telemetry.call_not_sent(saga, DO, Direction.ACTION, AttemptResult(outcome=Outcome.NOT_SENT, message="no"))
     again = observer.events[-1]
     assert isinstance(again, feed.CallBlocked)
-    assert (again.no_participant, again.serving) == (False, ())
+    assert not again.no_participant
+    assert again.serving == ()
 
 
 async def test_queued_call_is_emitted_once_and_not_as_a_retry(saga: Saga) -> None:
@@ -152,7 +156,8 @@ async def test_queued_call_is_emitted_once_and_not_as_a_retry(saga: Saga) -> Non
         observer.telemetry.intent_moved(saga, replace(pending_intent(saga, again=NOW), waits_for="a slot"))
     (waits,) = observer.events
     assert isinstance(waits, feed.CallBlocked)
-    assert (waits.reason, waits.no_participant) == ("for a slot", False)
+    assert waits.reason == "for a slot"
+    assert not waits.no_participant
 
 
 async def test_participant_changes_are_emitted_but_renewals_are_not() -> None:

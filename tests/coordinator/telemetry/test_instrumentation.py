@@ -229,7 +229,8 @@ async def test_shared_streams_and_heartbeats_join_no_trace(app, tmp_path, sink, 
     calls = Counter(
         (span.attributes["amends.saga.id"], span.attributes["amends.attempt"]) for span in app.server_spans()
     )
-    assert (len(calls), set(calls.values())) == (saga_count + 1, {1})
+    assert len(calls) == saga_count + 1
+    assert set(calls.values()) == {1}
     assert {"exception.type": "KeyError"} in app.exceptions()
     assert SECRET not in app.exported_text()
     retried = [span for span in sink.spans if span["amends.saga.id"] == "s20" and "exception" in span.events]

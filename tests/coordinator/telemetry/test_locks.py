@@ -43,12 +43,11 @@ async def test_a_wait_has_a_gauge_and_one_span(sink, tmp_path, caplog, capfd):
     assert waits["holder"] == []
     (granted,) = waits["waiter"]
     root = traces["waiter"][0]
-    assert (granted.parent_id, granted.start_ns) == (root.span_id, root.start_ns)
-    assert (granted.end_ns, granted["amends.lock.names"], granted.is_error) == (
-        lock_time.ToNanoseconds(),
-        "note",
-        False,
-    )
+    assert granted.parent_id == root.span_id
+    assert granted.start_ns == root.start_ns
+    assert granted.end_ns == lock_time.ToNanoseconds()
+    assert granted["amends.lock.names"] == "note"
+    assert granted.is_error is False
     assert [span.status_message for span in waits["late"]] == ["LOCK_TIMED_OUT"]
     assert sink.value("amends.saga.given_up", definition="locking", reason="lock_timeout") == 1
     logs = caplog.text + "".join(capfd.readouterr())
@@ -61,6 +60,8 @@ def test_lock_names_beyond_the_limit_share_a_label():
     times = {f"lock-{number}": 9_000_000 for number in range(LABEL_VALUE_LIMIT)}
     gauges.measured(SimpleNamespace(oldest_lock_wait_times=times | {"old": 2_000_000, "new": 8_000_000}))
     ages = gauges.oldest_lock_waits()
-    assert (len(ages), ages["other"], ages["lock-0"]) == (LABEL_VALUE_LIMIT + 1, 8, 1)
+    assert len(ages) == LABEL_VALUE_LIMIT + 1
+    assert ages["other"] == 8
+    assert ages["lock-0"] == 1
     gauges.measured(None)
     assert gauges.oldest_lock_waits() == {}

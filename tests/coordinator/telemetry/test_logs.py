@@ -93,7 +93,9 @@ def test_info_logs_outcomes_and_dead_letters_only(saga: Saga, out: io.StringIO) 
         ("driver failed", "error"),
     ]
     ended = lines(out)[2]
-    assert (ended["saga_id"], ended["state"], ended["duration_ms"]) == ("s-1", "COMMITTED", 2)
+    assert ended["saga_id"] == "s-1"
+    assert ended["state"] == "COMMITTED"
+    assert ended["duration_ms"] == 2
     assert "ValueError" in str(lines(out)[3]["exception"])
 
 

@@ -68,7 +68,8 @@ async def run_failing_saga(tmp_path, *metadata, **settings):
 async def test_signals_can_be_disabled(otel, sink, tmp_path, variables, spans, metrics):
     otel(EXPORTER_OTLP_ENDPOINT=f"http://{sink.address}", **variables)
     await run_failing_saga(tmp_path)
-    assert (bool(sink.spans), bool(sink.series)) == (spans, metrics)
+    assert bool(sink.spans) == spans
+    assert bool(sink.series) == metrics
 
 
 @pytest.mark.parametrize(
@@ -111,7 +112,9 @@ async def test_each_signal_has_its_own_endpoint_and_loopback_skips_the_proxy(ote
             exports.traces.saga_started(failed_saga(compiled_errand()).saga)
             await asyncio.to_thread(exports.close)
     assert list(requests) == ["/my-traces"]
-    assert (bool(traces.spans), bool(sink.series), sink.spans) == (True, True, [])
+    assert traces.spans
+    assert sink.series
+    assert sink.spans == []
 
 
 @pytest.mark.parametrize(("propagators", "expected"), [("", "tenant=caf%C3%A9;p=1"), ("tracecontext", None)])
@@ -119,7 +122,8 @@ async def test_baggage_and_tracestate_are_propagated(otel, sink, tmp_path, propa
     otel(EXPORTER_OTLP_ENDPOINT=f"http://{sink.address}", PROPAGATORS=propagators)
     metadata = {"traceparent": f"{PARENT}-01", "tracestate": "vendor=1", "baggage": "tenant=caf%C3%A9;p=1"}
     seen = await run_failing_saga(tmp_path, *metadata.items())
-    assert (seen.get("baggage"), seen["tracestate"]) == (expected, "vendor=1")
+    assert seen.get("baggage") == expected
+    assert seen["tracestate"] == "vendor=1"
     assert {span.trace_state for span in sink.spans} == {"vendor=1"}
 
 
@@ -133,9 +137,14 @@ async def test_prometheus_exporter(otel, tmp_path):
 def test_amends_settings_take_precedence(otel):
     otel(EXPORTER_OTLP_TRACES_ENDPOINT="http://b:1", TRACES_SAMPLER="always_off", METRIC_EXPORT_INTERVAL="500")
     config = Settings.load().telemetry()
-    assert (config.otlp_traces.timeout_s, config.otlp_metrics, config.ratio, config.interval_s) == (10, None, 0, 0.5)
+    assert config.otlp_traces.timeout_s == 10
+    assert config.otlp_metrics is None
+    assert config.ratio == 0
+    assert config.interval_s == 0.5
     config = Settings.load(otlp_endpoint="http://a:1", trace_ratio=1, metrics_interval_s=10).telemetry()
-    assert (config.otlp_traces.endpoint, config.ratio, config.interval_s) == ("http://a:1", 1, 10)
+    assert config.otlp_traces.endpoint == "http://a:1"
+    assert config.ratio == 1
+    assert config.interval_s == 10
     assert not Settings.load(otlp_endpoint="").telemetry().enabled
 
 
@@ -143,7 +152,8 @@ def test_invalid_values_are_ignored_with_a_warning(otel):
     otel(TRACES_SAMPLER="traceidratio", TRACES_SAMPLER_ARG="nan", TRACES_EXPORTER="zipkin", SDK_DISABLED="1")
     config = Settings.load().telemetry()
     assert set(config.warnings) == {"OTEL_TRACES_SAMPLER_ARG", "OTEL_TRACES_EXPORTER", "OTEL_SDK_DISABLED"}
-    assert (config.ratio, config.enabled) == (1, False)
+    assert config.ratio == 1
+    assert config.enabled is False
 
 
 async def test_invalid_endpoint_names_its_variable_and_hides_its_password(otel, tmp_path):

@@ -65,7 +65,8 @@ async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: P
     sent = {seen.metadata["traceparent"] for seen in participant.seen}
     assert sent == {f"00-{span.trace_id}-{span.span_id}-01" for span in spans if span is not root}
     failed = next(span for span in spans if span.is_error)
-    assert (failed["rpc.system.name"], failed["rpc.response.status_code"]) == ("grpc", "UNAVAILABLE")
+    assert failed["rpc.system.name"] == "grpc"
+    assert failed["rpc.response.status_code"] == "UNAVAILABLE"
     assert failed["rpc.status_code"] == failed.status_message == "UNAVAILABLE"
     assert failed["server.address"] == failed["amends.participant"]
     assert failed.name == failed["rpc.method"] == "scenario.v1.StepService/Do"
@@ -116,7 +117,8 @@ async def test_caller_context_sets_parent_and_sampling(
         await run_with_parent(coordinator, f"00-{trace_id}-{parent_id}-{flags}")
         if is_seen:
             root = assert_whole(await sink.trace("s-1", span_count=2), "s-1")
-            assert (root.trace_id, root.parent_id) == (trace_id, parent_id)
+            assert root.trace_id == trace_id
+            assert root.parent_id == parent_id
     (seen,) = participant.seen
     assert seen.metadata["traceparent"].split("-")[1] == trace_id
     assert seen.metadata["traceparent"].endswith(flags)

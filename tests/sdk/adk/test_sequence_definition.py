@@ -167,7 +167,8 @@ async def test_deep_copy_runs_with_agents_of_its_own(chat, has_router):
     copied = root.find_agent("Pipeline")
     assert all(next(iter(ancestors(each))) is copied for each in (*copied.sub_agents, *copied.after_commit))
     await chat.start(root, True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "own", "own", "b", "c"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "own", "own", "b", "c"]
     assert len(order.sub_agents[0].model.calls) == 1
 
 
@@ -199,7 +200,8 @@ async def test_renamed_class_is_refused_before_any_step(chat, request, name):
     renamed.__name__ = "Renamed"
     with pytest.raises(AmendsError, match="fails its self-check"):
         await chat.start(chat.sequence(stage("a")))
-    assert (effects, chat.values("saga_id")) == ([], [])
+    assert effects == []
+    assert chat.values("saga_id") == []
 
 
 @pytest.mark.usefixtures("unchecked")
@@ -222,7 +224,8 @@ async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
         return {"the caller's loop runs": has_run.wait(30)}
 
     monkeypatch.setattr(_self_check, "_probe", probe)
-    assert (await chat.start(chat.sequence(stage("a"))), has_run.is_set()) == (COMMITTED, True)
+    assert await chat.start(chat.sequence(stage("a"))) == COMMITTED
+    assert has_run.is_set()
 
 
 @pytest.mark.exhaustive

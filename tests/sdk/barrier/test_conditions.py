@@ -39,7 +39,9 @@ def test_both_sides_agree(test, negated):
     condition, descriptor = Condition(**test, negated=negated), FileDescriptorProto.DESCRIPTOR
     header = condition_header(condition, descriptor)
     expected = [response_test(condition, descriptor)(each.SerializeToString()) for each in RESPONSES]
-    assert (header.isascii(), header.isprintable(), set(expected)) == (True, True, {False, True})
+    assert header.isascii()
+    assert header.isprintable()
+    assert set(expected) == {False, True}
     assert [matches(json.loads(header), each) for each in RESPONSES] == expected
 
 

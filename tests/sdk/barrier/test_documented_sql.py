@@ -112,7 +112,8 @@ def test_tombstone_blocks_late_action(database: Database) -> None:
     compensation.run("finish", "ledger", "saga/step/compensation", b"", None)
     compensation.connection.commit()
     assert not action.claim("saga/step/action")
-    assert (action.state("saga/step/action"), action.state("saga/step/compensation")) == ("null", "done")
+    assert action.state("saga/step/action") == "null"
+    assert action.state("saga/step/compensation") == "done"
     for call in (compensation, action):
         call.connection.close()
 
@@ -141,7 +142,8 @@ def test_purge_respects_the_horizon(database: Database) -> None:
     call.connection.commit()
     assert [call.run("purge", HORIZON, 2).rowcount for _ in range(3)] == [2, 1, 0]
     call.connection.commit()
-    assert (call.state("old-0"), call.state("young")) == (None, "null")
+    assert call.state("old-0") is None
+    assert call.state("young") == "null"
     assert call.claim("old-0", step_time=OLD)
     assert call.run("horizon").fetchall() == [(HORIZON,)]
     call.connection.close()

@@ -241,17 +241,21 @@ async def serving(language, version, database, tmp_path_factory):
 )
 async def test_replay_settles_an_unanswered_action(proxied, is_early_release, count, first, left):
     end, points = await proxied.play(definition(), count, first)
-    assert (type(end), end.unproven, points) == (Compensated, False, left)
+    assert type(end) is Compensated
+    assert not end.unproven
+    assert points == left
 
 
 @pytest.mark.parametrize(("count", "left"), [(INITIAL_POINTS, 0), (5, INITIAL_POINTS)], ids=["declined", "accepted"])
 async def test_conditional_compensation_is_tested_or_refused(proxied, is_early_release, count, left):
     end, points = await proxied.play(definition(at_most_once=True), count, "lose the reply")
     if is_early_release:
-        assert (type(end), points) == (CompensationFailed, INITIAL_POINTS - count)
+        assert type(end) is CompensationFailed
+        assert points == INITIAL_POINTS - count
         assert "upgrade the participant" in end.dead_letters[0].last_error
     else:
-        assert (type(end), points) == (Compensated, left)
+        assert type(end) is Compensated
+        assert points == left
 
 
 async def test_barrier_added_later_runs_the_compensation(proxied, is_early_release):
@@ -291,24 +295,31 @@ async def test_annotated_action_keeps_its_row_in_a_weaker_step(proxied, is_early
     saga.steps[0].lookup.guarantee = annotations_pb2.GUARANTEE_KEY
     saga.steps[0].compensation.retry.maximum_refusal_count = 1
     end, points = await proxied.play(saga, 5, "roll back", restarts=True)
-    assert (type(end), proxied.unproven, points) == (Compensated, False, INITIAL_POINTS)
+    assert type(end) is Compensated
+    assert not proxied.unproven
+    assert points == INITIAL_POINTS
 
 
 async def test_healthy_undeclared_barrier_supplies_the_stored_response(proxied, is_early_release):
     end, points = await proxied.play(undeclared(), 5, "roll back", barrier=False)
-    assert (type(end), proxied.unproven, points) == (Compensated, False, INITIAL_POINTS)
+    assert type(end) is Compensated
+    assert not proxied.unproven
+    assert points == INITIAL_POINTS
 
 
 async def test_undo_by_key_after_a_restart_is_proven(proxied, is_early_release):
     saga = undeclared()
     saga.steps[0].compensation.by_key = True
     end, _ = await proxied.play(saga, 5, "roll back", barrier=False, restarts=True, forgiving=True)
-    assert (type(end), end.unproven) == (Compensated, False)
+    assert type(end) is Compensated
+    assert not end.unproven
 
 
 async def test_undo_without_the_stored_response_is_unproven(proxied, is_early_release):
     end, points = await proxied.play(undeclared(), 5, "roll back", barrier=False, restarts=True, forgiving=True)
-    assert (type(end), end.unproven, points) == (Compensated, is_early_release, INITIAL_POINTS - 5 * is_early_release)
+    assert type(end) is Compensated
+    assert end.unproven == is_early_release
+    assert points == INITIAL_POINTS - 5 * is_early_release
 
 
 async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped(proxied, is_early_release):
@@ -339,7 +350,8 @@ async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(
     proxied, is_early_release, saga, barrier, expected
 ):
     end, _ = await proxied.play(definition(**saga), 5, "lose the request", barrier=barrier)
-    assert (type(end), proxied.unproven) == (expected, True)
+    assert type(end) is expected
+    assert proxied.unproven
 
 
 @pytest.mark.parametrize("language", ["python", "go"])
@@ -356,16 +368,19 @@ async def test_current_barrier_judges_the_old_rows_of_every_release(
     for first in ("", "lose the request"):
         other = await proxied.play_again(stands, earlier, 25, first)
         (letter,) = other.dead_letters
-        assert (other.state, letter.error_reason) == (saga_pb2.Saga.STATE_RUNNING, "BARRIER_KEY_REUSED")
+        assert other.state == saga_pb2.Saga.STATE_RUNNING
+        assert letter.error_reason == "BARRIER_KEY_REUSED"
         assert f"key {other.saga_id}/spend/action" in letter.last_error
         earlier = other.saga_id
     found = await proxied.play_again(stands, earlier, 5, "lose the request")
-    assert (found.state, proxied.database.points(stands.name)) == (saga_pb2.Saga.STATE_COMMITTED, INITIAL_POINTS - 5)
+    assert found.state == saga_pb2.Saga.STATE_COMMITTED
+    assert proxied.database.points(stands.name) == INITIAL_POINTS - 5
     await proxied.play_again(stands, found.saga_id, 5, "roll back")
     assert proxied.database.points(stands.name) == INITIAL_POINTS
     earlier = compensated.saga_id
     for first in ("", "lose the request"):
         repeat = await proxied.play_again(undone, earlier, 5, first)
-        assert (repeat.state, repeat.failure.reason) == (saga_pb2.Saga.STATE_COMPENSATED, "HANGING_ACTION")
+        assert repeat.state == saga_pb2.Saga.STATE_COMPENSATED
+        assert repeat.failure.reason == "HANGING_ACTION"
         earlier = repeat.saga_id
     assert proxied.database.points(undone.name) == INITIAL_POINTS

@@ -104,7 +104,8 @@ def test_error_replies(do: Rule, code: grpc.StatusCode, sealed: bool) -> None:
     """S4: only a durable row seals."""
     verdict = verdict_of(RuleMatch(do, ROW), CALL)
     assert isinstance(verdict, Refusal)
-    assert (verdict.code, ("amends-sealed", "1") in verdict.trailers) == (code, sealed)
+    assert verdict.code == code
+    assert (("amends-sealed", "1") in verdict.trailers) == sealed
 
 
 def test_success_replays_stored_response() -> None:

@@ -65,7 +65,8 @@ async def cancelled_waits(servers):
 
 
 def assert_unknown(reply):
-    assert (getattr(reply, "code", None) in UNKNOWN, getattr(reply, "sealed", False)) == (True, False), reply
+    assert getattr(reply, "code", None) in UNKNOWN, reply
+    assert getattr(reply, "sealed", False) is False, reply
 
 
 def reject(_session):

@@ -65,7 +65,8 @@ trip.on_compensated("sorry", Pay(booking_id=trip.id), participant="desk")
 """
     )
     done = check(runner, "trips.py")
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
     version = done.stdout.partition("version ")[2][:16]
     assert (
         done.stdout
@@ -166,7 +167,8 @@ def test_builder_error_is_reported_with_its_line(
 ) -> None:
     (folder / "wrong.py").write_text(f"{HEAD}{line}\n")
     done = check(runner, "wrong.py")
-    assert (done.exit_code, done.stderr) == (1, "")
+    assert done.exit_code == 1
+    assert done.stderr == ""
     assert f"1 fault  (wrong.py{where})" in done.stdout
     assert said in done.stdout
 
@@ -185,7 +187,8 @@ sys.exit(main())
 def test_check_needs_no_coordinator_extra(folder: Path) -> None:
     (folder / "sound.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
     done = subprocess.run([sys.executable, "-c", WITHOUT_COORDINATOR], check=False, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert done.stderr == ""
 
 
 def test_targets_select_and_deduplicate_sagas(folder: Path, runner: CliRunner) -> None:
@@ -269,7 +272,8 @@ def test_unusable_target_exits_with_2(
     if content is not None:
         (folder / target.partition(":")[0]).write_text(content)
     done = check(runner, target)
-    assert (done.exit_code, done.stdout) == (2, "")
+    assert done.exit_code == 2
+    assert done.stdout == ""
     assert said in done.stderr
     assert "Traceback" not in done.stderr
 
@@ -300,7 +304,8 @@ def definition_file(folder: Path, text: str = TRIP, *, carries_types: bool = Fal
 
 def test_json_definition_with_descriptors(folder: Path, runner: CliRunner) -> None:
     done = check(runner, definition_file(folder, carries_types=True))
-    assert (done.exit_code, done.stdout.splitlines()[0][:20]) == (0, "trip: fine, version ")
+    assert done.exit_code == 0
+    assert done.stdout.splitlines()[0][:20] == "trip: fine, version "
     assert "(trip.json)" in done.stdout
 
 
@@ -324,7 +329,8 @@ def test_types_from_protos(folder: Path, runner: CliRunner) -> None:
     (by_code,) = json.loads(check(runner, definition_file(folder, carries_types=True), "--json").stdout)["definitions"]
     assert by_proto["version"] == by_code["version"]
     missing = check(runner, "trip.json", "--proto", "gone.proto")
-    assert (missing.exit_code, missing.stderr.splitlines()[0]) == (1, "no such file: gone.proto")
+    assert missing.exit_code == 1
+    assert missing.stderr.splitlines()[0] == "no such file: gone.proto"
 
 
 def test_literals_of_a_definition_file(folder: Path, runner: CliRunner) -> None:
@@ -346,8 +352,11 @@ def test_json_report(folder: Path, runner: CliRunner) -> None:
     (bad,) = json.loads(check(runner, definition_file(folder, text, carries_types=True), "--json").stdout)[
         "definitions"
     ]
-    assert (bad["source"], bad["name"], "steps" in bad) == ("trip.json", "trip", False)
+    assert bad["source"] == "trip.json"
+    assert bad["name"] == "trip"
+    assert "steps" not in bad
     assert [(each["path"], each["step"]) for each in bad["faults"]] == [("steps[1].action.method", "pay")]
     (good,) = json.loads(check(runner, definition_file(folder, carries_types=True), "--json").stdout)["definitions"]
-    assert (good["faults"], [each["step"] for each in good["warnings"]]) == ([], ["book", "pay"])
+    assert good["faults"] == []
+    assert [each["step"] for each in good["warnings"]] == ["book", "pay"]
     assert [each["kind"] for each in good["steps"]] == ["COMPENSATABLE", "PIVOT", "RETRIABLE"]

@@ -52,7 +52,8 @@ def web_server() -> Iterator[int]:
 
 def list_at(runner: CliRunner, address: str) -> list[str]:
     done = runner.invoke(app, ["saga", "list", "--coordinator", address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert "Traceback" not in done.stderr
     return done.stderr.splitlines()
 

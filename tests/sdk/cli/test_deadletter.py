@@ -53,7 +53,9 @@ def test_printed_group_is_accepted_as_a_filter(api: SagaApi, runner: CliRunner) 
     line = runner.invoke(app, command).stdout.splitlines()[0]
     runner.invoke(app, [*command, *shlex.split(line.rpartition("(")[2].rstrip(")"))])
     sent = api.operator_requests[-1]
-    assert (sent.method, sent.error_reason, sent.last_status_code) == (SHIP, "-", "")
+    assert sent.method == SHIP
+    assert sent.error_reason == "-"
+    assert sent.last_status_code == ""
     runner.invoke(app, [*command, "--method", "ShippingService/Ship"])
     assert api.operator_requests[-1].method == SHIP
     api.dead_letters.groups.add(method=SHIP.replace("v1", "v2"))
@@ -88,12 +90,15 @@ def test_closed_dead_letters_get_no_advice(api: SagaApi, runner: CliRunner) -> N
     letter.close_time.CopyFrom(at(0))
     api.dead_letters = ListDeadLettersResponse(dead_letters=[letter])
     done = runner.invoke(app, ["deadletter", "list", "--closed", "--coordinator", api.address])
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
 
 
 def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["deadletter", "list", "--saga", "order-7", "--closed", "--coordinator", api.address])
-    assert (done.exit_code, done.stdout, done.stderr) == (0, "", "no dead letters\n")
+    assert done.exit_code == 0
+    assert done.stdout == ""
+    assert done.stderr == "no dead letters\n"
     assert api.operator_requests == [
         ListDeadLettersRequest(saga_id="order-7", closed_too=True, page_size=50, detailed_groups=True)
     ]
@@ -139,7 +144,8 @@ def test_command_request_and_output(
 ) -> None:
     api.sagas["order-1043"] = stuck_saga()
     done = runner.invoke(app, [*command, "--coordinator", api.address])
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
     assert text in done.stdout
     assert api.operator_requests == [request_sent]
 
@@ -162,7 +168,8 @@ def test_run_now_without_scheduled_retries(api: SagaApi, runner: CliRunner) -> N
     saga.state = saga.STATE_COMPENSATION_FAILED
     api.sagas["order-1043"] = saga
     done = runner.invoke(app, ["saga", "run-now", "order-1043", "--coordinator", api.address])
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
     assert "due now" not in done.stdout
     assert done.stdout.splitlines() == [
         "saga order-1043: no retries are scheduled; it is COMPENSATION_FAILED",
@@ -185,12 +192,14 @@ def test_response_uses_the_method_type(api: SagaApi, runner: CliRunner, tmp_path
     (tmp_path / "response.json").write_text('{"shipmentId": "s-9"}')
     command = ["deadletter", "resolve", letter, "happened", "--reason", "asked them", "--coordinator", api.address]
     done = runner.invoke(app, [*command, "--response", f"@{tmp_path / 'response.json'}"])
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
     (request,) = api.operator_requests
     assert isinstance(request, ResolveDeadLetterRequest)
     sent = ShipResponse()
     assert request.response.Unpack(sent)
-    assert (sent.shipment_id, request.resolution) == ("s-9", RESOLUTION_HAPPENED)
+    assert sent.shipment_id == "s-9"
+    assert request.resolution == RESOLUTION_HAPPENED
     wrong = runner.invoke(app, [*command, "--response", '{"shipment": 1}'])
     assert wrong.exit_code == 1
     assert wrong.stderr.startswith("--response: field shipment of shop.shipping.v1.ShipResponse: unknown field")

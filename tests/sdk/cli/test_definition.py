@@ -73,11 +73,13 @@ async def test_last_applied_version_is_the_default(tmp_path: Path, run: Run) -> 
     assert head.split() == ["DEFINITION", "VERSION", "STEPS", "REGISTERED"]
     assert newest.split()[:3] == ["errand", versions[2], "1"]
     assert not newest.endswith("  default")
-    assert (oldest.split()[1], oldest.endswith("default")) == (versions[0], True)
+    assert oldest.split()[1] == versions[0]
+    assert oldest.endswith("default")
     shown = json.loads((await run("list", "--json", "--limit", "1")).stdout)["definitions"]
     assert [(each["version"], each["default"]) for each in shown] == [(versions[2], False)]
     nothing = await run("list", "--name", "nobody")
-    assert (nothing.stdout, nothing.stderr) == ("", "no definition is called nobody\n")
+    assert nothing.stdout == ""
+    assert nothing.stderr == "no definition is called nobody\n"
 
 
 @pytest.mark.slow
@@ -99,7 +101,8 @@ async def test_conflicting_definitions_are_not_applied(tmp_path: Path, run: Run)
     other = MODULE.format(minutes=2).replace("errand", "second").replace('"second"', '"errand"')
     (tmp_path / "both.py").write_text(MODULE.format(minutes=1) + other)
     refused = await run("apply", "both.py")
-    assert (refused.exit_code, refused.stdout) == (2, "")
+    assert refused.exit_code == 2
+    assert refused.stdout == ""
     assert refused.stderr.startswith("both.py:errand and both.py:second are both called 'errand' and differ.")
     assert (await run("list")).stderr == "no definitions\n"
     assert (await run("apply", "both.py:second")).stdout.endswith(": new\n")
@@ -115,13 +118,15 @@ async def test_json_output_can_be_applied(tmp_path: Path, run: Run) -> None:
     (tmp_path / "errand.json").write_text((await run("get", "errand", "--version", version, "--json")).stdout)
     assert (await run("apply", "errand.json")).stdout == f"errand {version}: unchanged\n"
     missing = await run("get", "nobody")
-    assert (missing.exit_code, "DEFINITION_NOT_FOUND" in missing.stderr) == (1, True)
+    assert missing.exit_code == 1
+    assert "DEFINITION_NOT_FOUND" in missing.stderr
 
 
 @pytest.mark.slow
 async def test_one_invalid_definition_blocks_all(tmp_path: Path, run: Run) -> None:
     (tmp_path / "bad.py").write_text(FAULTY.format(minutes=1))
     done = await run("apply", "bad.py")
-    assert (done.exit_code, done.stderr) == (1, "nothing was registered\n")
+    assert done.exit_code == 1
+    assert done.stderr == "nothing was registered\n"
     assert "other: 1 fault  (bad.py:other)\n  steps[0].action.added_rejected_codes (step do): " in done.stdout
     assert (await run("list")).stderr == "no definitions\n"

@@ -40,7 +40,8 @@ def refused(folder: Path, *arguments: str) -> str:
     done = subprocess.run(
         [*AMENDS, "dev", *arguments], cwd=folder, check=False, capture_output=True, text=True, timeout=60
     )
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     assert "Traceback" not in done.stderr
     return done.stderr
 
@@ -118,7 +119,9 @@ def test_temporary_ledgers_have_unique_names() -> None:
     with dev_ledger(keep=False, url="") as first, dev_ledger(keep=False, url="") as second:
         assert first.name != second.name
     with dev_ledger(keep=True, url="") as kept_one, dev_ledger(keep=False, url="memory:") as given:
-        assert (kept_one.name, given.name, given.url) == (None, None, "memory:")
+        assert kept_one.name is None
+        assert given.name is None
+        assert given.url == "memory:"
 
 
 def test_keep_conflicts_with_ledger_url(runner: CliRunner) -> None:

@@ -38,7 +38,8 @@ def python(program: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 def test_without_the_cli_extra(module: str) -> None:
     done = python(WITHOUT.format(module=module, argv=["amends", "version"]))
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     assert done.stderr == "The amends command needs the cli extra. Add the extra to your install command: amends[cli]\n"
 
 
@@ -79,5 +80,6 @@ def test_command_summaries_fit_80_columns(runner: CliRunner, group: list[str]) -
 
 def test_version_flag(runner: CliRunner) -> None:
     received = runner.invoke(app, ["--version"])
-    assert (received.exit_code, received.stdout) == (0, runner.invoke(app, ["version"]).stdout)
+    assert received.exit_code == 0
+    assert received.stdout == runner.invoke(app, ["version"]).stdout
     assert received.stdout.startswith("amends")

@@ -157,7 +157,8 @@ def test_piped_follow_matches_watch(api: SagaApi, runner: CliRunner) -> None:
     followed = runner.invoke(app, ["saga", "get", end.saga_id, "--follow", "--coordinator", api.address])
     api.changes[end.saga_id] = changes(end)
     watched = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
-    assert (followed.exit_code, followed.stdout) == (0, watched.stdout)
+    assert followed.exit_code == 0
+    assert followed.stdout == watched.stdout
     assert followed.stderr == "the coordinator is unavailable; reconnecting ...\n"
 
 
@@ -172,7 +173,8 @@ def test_json_line_per_change(api: SagaApi, runner: CliRunner, state: Saga.State
     shown = [json.loads(line) for line in done.stdout.splitlines()]
     assert [each["writeCount"] for each in shown] == ["1", "2", "3"]
     assert shown[-1]["input"] == {"@type": "type.googleapis.com/shop.orders.v1.PlaceOrder", "sku": "teapot"}
-    assert (done.exit_code, done.stderr) == (code, "the coordinator is unavailable; reconnecting ...\n" * 2)
+    assert done.exit_code == code
+    assert done.stderr == "the coordinator is unavailable; reconnecting ...\n" * 2
 
 
 @pytest.mark.exhaustive

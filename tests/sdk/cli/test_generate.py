@@ -88,7 +88,8 @@ def test_quotes_in_a_comment_and_a_colon_in_the_folder(protos: Path, runner: Cli
 def test_unusable_proto_gets_one_sentence(protos: Path, runner: CliRunner, name: str, error: str) -> None:
     Path(name).write_text('syntax = "proto3";\noption java_package = "café";\n', "latin-1")
     done = runner.invoke(app, ["generate", name])
-    assert (done.exit_code, done.stderr.count("\n")) == (1, 1)
+    assert done.exit_code == 1
+    assert done.stderr.count("\n") == 1
     assert error in done.stderr
 
 
@@ -142,7 +143,8 @@ def test_the_working_directory_is_the_default_include_path(
 def refused(runner: CliRunner, *arguments: str) -> list[str]:
     """Return the command's error lines, and check that it wrote nothing."""
     done = runner.invoke(app, ["generate", *arguments, "--out", "made"])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert not Path("made").exists()
     return done.stderr.splitlines()
 
@@ -202,7 +204,8 @@ def test_a_missing_plugin(protos: Path, runner: CliRunner, monkeypatch: pytest.M
 def test_unwritable_output_folder(protos: Path, runner: CliRunner) -> None:
     Path("taken").write_text("", "utf-8")
     done = runner.invoke(app, ["generate", str(protos / "cake.proto"), "-I", "protos", "--out", "taken"])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr.startswith("can't write taken/bakery/v1/cake_pb2.py: ")
 
 

@@ -133,7 +133,8 @@ def test_key_is_appended_after_a_missing_newline(tmp_path, monkeypatch, last_lin
         patch.setattr(sys, "stdout", output)
         key.create()
     first, second = file.read_text().splitlines()
-    assert (first, len(second.split())) == (last_line, 2)
+    assert first == last_line
+    assert len(second.split()) == 2
 
 
 def test_key_files_joined_without_a_newline(tmp_path):
@@ -270,7 +271,8 @@ def test_metadata_takes_the_forms_of_a_header(monkeypatch):
     CliRunner().invoke(app, ["saga", "start", "order", "--input={}", "--metadata=X-A: 1", "--metadata= b=c:d"])
     assert start.call_args.args[1].metadata == {"x-a": "1", "b": "c:d"}
     malformed = CliRunner().invoke(app, ["saga", "start", "order", "--input={}", "--metadata=x"])
-    assert (malformed.exit_code, "Invalid --metadata" in malformed.stderr) == (1, True)
+    assert malformed.exit_code == 1
+    assert "Invalid --metadata" in malformed.stderr
 
 
 def test_names_of_a_static_participant_lose_their_padding(monkeypatch):
@@ -283,4 +285,5 @@ def test_names_of_a_static_participant_lose_their_padding(monkeypatch):
 def test_full_disk_is_reported_without_a_traceback(monkeypatch):
     monkeypatch.setattr("amends.cli.commands.token.call", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
     result = CliRunner().invoke(app, ["whoami"])
-    assert (result.exit_code, result.stderr) == (1, "Cannot write the output: No space left\n")
+    assert result.exit_code == 1
+    assert result.stderr == "Cannot write the output: No space left\n"

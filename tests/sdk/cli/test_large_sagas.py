@@ -80,7 +80,8 @@ def test_pipe_reports_a_repeated_error_less_and_less(capsys):
 def test_long_sleep_is_shown_in_days():
     end = Timestamp()
     end.FromDatetime(datetime.now(UTC) + timedelta(days=14, minutes=-1))
-    assert (relative(end), duration(14 * 86_400_000_000)) == ("in 14 d", "14 d 0 h")
+    assert relative(end) == "in 14 d"
+    assert duration(14 * 86_400_000_000) == "14 d 0 h"
 
 
 @pytest.mark.parametrize("state", [Saga.STATE_RUNNING, Saga.STATE_COMMITTED])

@@ -50,13 +50,16 @@ def test_list_filters_and_pages(api: SagaApi, runner: CliRunner) -> None:
     assert [line.split()[0] for line in some.stdout.splitlines()[1:]] == ["s0", "s1", "s2", "s3", "s4"]
     assert some.stderr == "these are the newest 5; --limit shows more\n"
     every = runner.invoke(app, [*command, "--limit", "6"])
-    assert (len(every.stdout.splitlines()), every.stderr) == (7, "")
+    assert len(every.stdout.splitlines()) == 7
+    assert every.stderr == ""
     assert all(list(request.states) == [Saga.STATE_COMPENSATED] for request in api.listed)
 
 
 def test_empty_list(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["saga", "list", "--coordinator", api.address])
-    assert (done.exit_code, done.stdout, done.stderr) == (0, "", "no sagas\n")
+    assert done.exit_code == 0
+    assert done.stdout == ""
+    assert done.stderr == "no sagas\n"
 
 
 def test_unknown_state_is_rejected(api: SagaApi, runner: CliRunner) -> None:
@@ -73,12 +76,16 @@ def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
     )
     before = datetime.now(UTC)
     done = runner.invoke(app, ["saga", "list", *options.split(), "--coordinator", api.address])
-    assert (done.exit_code, done.stderr) == (0, "no sagas match the filters\n")
+    assert done.exit_code == 0
+    assert done.stderr == "no sagas match the filters\n"
     (sent,) = api.listed
     assert list(sent.states) == [Saga.STATE_RUNNING, Saga.STATE_COMPENSATING]
-    assert (sent.definition_name, sent.definition_version) == ("order", "0123456789abcdef")
+    assert sent.definition_name == "order"
+    assert sent.definition_version == "0123456789abcdef"
     assert dict(sent.labels) == {"a": "b=c", "d": ""}
-    assert (sent.attention_required, sent.unproven, sent.compensations_owed) == (True, True, True)
+    assert sent.attention_required
+    assert sent.unproven
+    assert sent.compensations_owed is True
     assert sent.participant == "bank"
     assert sent.earliest_create_time.ToDatetime(UTC) == datetime(2026, 11, 30, tzinfo=UTC)
     assert sent.latest_create_time.ToDatetime(UTC) == datetime(2026, 11, 30, 7, 30, tzinfo=UTC)
@@ -109,7 +116,8 @@ def test_a_date_as_the_end_means_its_start(api: SagaApi, runner: CliRunner) -> N
 )
 def test_invalid_filter_is_named(api: SagaApi, runner: CliRunner, option: str) -> None:
     done = runner.invoke(app, ["saga", "list", option, "soon", "--coordinator", api.address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr.startswith(f"Invalid {option} 'soon': expected ")
     assert not api.listed
 
@@ -137,7 +145,9 @@ def test_json_line_per_saga(api: SagaApi, runner: CliRunner) -> None:
     assert done.stderr == "these are the newest 2; --limit shows more\n"
     api.sagas.clear()
     nothing = runner.invoke(app, ["saga", "list", "--json", "--coordinator", api.address])
-    assert (nothing.exit_code, nothing.stdout, nothing.stderr) == (0, "", "no sagas\n")
+    assert nothing.exit_code == 0
+    assert nothing.stdout == ""
+    assert nothing.stderr == "no sagas\n"
 
 
 @pytest.mark.parametrize("name", ["COMPENSATION_FAILED", "STATE_COMPENSATION_FAILED", "compensation-failed"])
@@ -151,7 +161,8 @@ def test_states_are_accepted_as_printed(api, runner, name):
 def test_a_list_that_ignores_the_parent_is_refused(api, runner, command, option):
     api.sagas["other~ship"] = Saga(saga_id="other~ship", parent_saga_id="other")
     done = runner.invoke(app, ["saga", *command, *option, "--coordinator", api.address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert "too old to filter sagas by parent" in done.stderr
     (sent,) = api.listed
     assert (sent.parent_saga_id, sent.without_parent) == (("order-1", False) if option[1:] else ("", True))
@@ -159,5 +170,6 @@ def test_a_list_that_ignores_the_parent_is_refused(api, runner, command, option)
 
 def test_an_empty_parent_does_not_list_everything(api, runner):
     done = runner.invoke(app, ["saga", "list", "--parent", "", "--coordinator", api.address])
-    assert (done.exit_code, api.listed) == (2, [])
+    assert done.exit_code == 2
+    assert api.listed == []
     assert "--parent: the id is empty" in done.stderr

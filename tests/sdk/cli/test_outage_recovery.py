@@ -172,7 +172,9 @@ async def test_interrupted_and_overlapping_runs_apply_each_effect_once_in_order(
     assert 0 < first.progress.applied < 12
     progress = await stale.apply()
     await system.settle()
-    assert (progress.done, progress.refused, len(await system.audit())) == (12, {}, 12)
+    assert progress.done == 12
+    assert progress.refused == {}
+    assert len(await system.audit()) == 12
     assert progress.skipped >= first.progress.applied
     assert all([name for saga, name in system.steps.undone if saga == each] == ["b", "a"] for each in ids)
 

@@ -72,20 +72,24 @@ async def test_add_list_and_remove(tmp_path: Path, address: str, run: Run) -> No
     async with acme(tmp_path) as company:
         where = company.process.address
         added = await run("add", "acme", "--target", where, "--header", "x-tenant=quiet", "--capacity", "4")
-    assert (added.exit_code, added.stdout) == (0, f"participant acme at {where} serves:\n  acme.v1.ChargeService\n")
+    assert added.exit_code == 0
+    assert added.stdout == f"participant acme at {where} serves:\n  acme.v1.ChargeService\n"
     announce_and_leave(address, leave=False)
     lines = [line.split() for line in (await run("list")).stdout.splitlines()]
     assert lines[0] == ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
     assert lines[1] == ["acme", where, "4", "static", "acme.v1.ChargeService"]
     assert [*lines[2][:3], lines[2][-1]] == ["steps", "127.0.0.1:9", "-", "scenario.v1.StepService"]
     first, second = json.loads((await run("list", "--json")).stdout)["participants"]
-    assert (first["connection"]["target"], first["connection"]["headers"]) == (where, {"x-tenant": ""})
+    assert first["connection"]["target"] == where
+    assert first["connection"]["headers"] == {"x-tenant": ""}
     assert second["instances"][0]["address"] == "127.0.0.1:9"
     assert (await run("remove", "acme")).stdout == "participant acme removed\n"
     again = await run("remove", "acme")
-    assert (again.exit_code, again.stderr) == (0, "there is no participant acme; nothing was changed\n")
+    assert again.exit_code == 0
+    assert again.stderr == "there is no participant acme; nothing was changed\n"
     own = await run("remove", "steps")
-    assert (own.exit_code, "announces itself" in own.stderr) == (1, True)
+    assert own.exit_code == 1
+    assert "announces itself" in own.stderr
     announce_and_leave(address, leave=True)
     assert "no live instances" in (await run("list")).stdout
 
@@ -117,14 +121,17 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
         assert text in done.stderr
         assert "s3cret" not in done.output
     listed = await run("list")
-    assert (listed.exit_code, listed.stderr) == (0, "no participants\n")
+    assert listed.exit_code == 0
+    assert listed.stderr == "no participants\n"
     file = tmp_path / "acme.binpb"
     file.write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
     added = await run("add", "acme", "--target", f"dns:///{CLOSED_ADDRESS}", "--tls", "--descriptors", str(file))
-    assert (added.exit_code, added.stdout.splitlines()[1:]) == (0, ["  acme.v1.ChargeService"])
+    assert added.exit_code == 0
+    assert added.stdout.splitlines()[1:] == ["  acme.v1.ChargeService"]
     assert "static, over TLS" in (await run("list")).stdout
     by_proto = await run("add", "tills", "--target", "a:1", "--proto", str(proto), "-I", str(tmp_path))
-    assert (by_proto.exit_code, by_proto.stdout) == (0, "participant tills at a:1 serves:\n  plain.Tills\n")
+    assert by_proto.exit_code == 0
+    assert by_proto.stdout == "participant tills at a:1 serves:\n  plain.Tills\n"
 
 
 async def test_add_reports_an_imported_service_that_it_does_not_claim(run, tmp_path):

@@ -67,7 +67,8 @@ def test_migrate_then_serve(postgres_database: str, runner: CliRunner, tmp_path:
     url = with_password(postgres_database)
     for _ in range(2):
         done = runner.invoke(app, ["migrate", "--ledger-url", url])
-        assert (done.exit_code, done.stderr) == (0, "")
+        assert done.exit_code == 0
+        assert done.stderr == ""
         assert done.stdout.startswith("the ledger postgresql://127.0.0.1:")
         assert PASSWORD not in done.stdout
     for count in (1, 2):
@@ -94,7 +95,8 @@ def test_serve_does_not_create_tables(postgres_database: str) -> None:
 @pytest.mark.slow
 def test_unreachable_database(command: list[str]) -> None:
     done = amends(*command, "--ledger-url", f"postgresql://ada:{PASSWORD}@{CLOSED_ADDRESS}/ledger")
-    assert (done.returncode, "Traceback" in done.stderr) == (1, False)
+    assert done.returncode == 1
+    assert "Traceback" not in done.stderr
     assert f"the ledger at postgresql://{CLOSED_ADDRESS}/ledger can't be used" in done.stderr
     assert PASSWORD not in done.stdout + done.stderr
 
@@ -124,7 +126,8 @@ def test_coordinator_survives_a_database_restart(
         postgres.kill()
         try:
             code, complaint = listed(runner, address)
-            assert (code, "UNAVAILABLE" in complaint or "can't be reached" in complaint) == (1, True), complaint
+            assert code == 1, complaint
+            assert "UNAVAILABLE" in complaint or "can't be reached" in complaint, complaint
         finally:
             postgres.start()
         eventually_blocking(lambda: listed(runner, address)[0] == 0, what="it answers again", bound_s=30)

@@ -51,7 +51,9 @@ def test_start_converts_json_to_the_input_type(api: SagaApi, runner: CliRunner) 
         ],
         env={"AMENDS_COORDINATOR": api.address},
     )
-    assert (done.exit_code, done.stdout, done.stderr) == (0, "saga order-7 started: RUNNING\n", "")
+    assert done.exit_code == 0
+    assert done.stdout == "saga order-7 started: RUNNING\n"
+    assert done.stderr == ""
     (request,) = api.started
     sent = PlaceOrder()
     assert request.input.Unpack(sent)
@@ -59,7 +61,8 @@ def test_start_converts_json_to_the_input_type(api: SagaApi, runner: CliRunner) 
         customer_id="ada", sku="teapot", quantity=2, total=Money(currency_code="EUR", minor_units=1250)
     )
     assert dict(request.labels) == {"region": "north=1", "empty": ""}
-    assert (request.saga_id, request.definition_version) == ("order-7", "0123456789abcdef")
+    assert request.saga_id == "order-7"
+    assert request.definition_version == "0123456789abcdef"
 
 
 def test_repeated_start_shows_the_existing_saga(api: SagaApi, runner: CliRunner) -> None:
@@ -133,7 +136,8 @@ def test_wait_reports_a_blocked_step_once(api: SagaApi, runner: CliRunner, monke
 )
 def test_bad_input_is_named_and_not_sent(api: SagaApi, runner: CliRunner, payload: str, text: str) -> None:
     done = runner.invoke(app, ["saga", "start", "order", "--input", payload, "--coordinator", api.address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr.startswith(text)
     assert done.stderr.count("\n") <= 2
     assert not api.started
@@ -144,7 +148,8 @@ def test_empty_id_is_rejected(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(
         app, ["saga", "start", "order", "--input", ORDER, "--id", ""], env={"AMENDS_COORDINATOR": api.address}
     )
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr == "--id is empty.\nGive an id, or leave --id out for a new one.\n"
     assert api.started == []
 
@@ -153,14 +158,16 @@ def test_non_utf8_input(api: SagaApi, runner: CliRunner, tmp_path: Path) -> None
     (tmp_path / "order.json").write_bytes(b'{"sku": "th\xe9"}')
     command = ["saga", "start", "order", "--input", f"@{tmp_path / 'order.json'}", "--coordinator", api.address]
     done = runner.invoke(app, command)
-    assert (done.exit_code, done.stderr.strip().endswith("is not UTF-8 text (byte 11). Save it as UTF-8.")) == (1, True)
+    assert done.exit_code == 1
+    assert done.stderr.strip().endswith("is not UTF-8 text (byte 11). Save it as UTF-8.")
 
 
 @pytest.mark.parametrize("labels", [["nothing"], ["=x"], ["a=1", "a=2"]])
 def test_bad_labels(api: SagaApi, runner: CliRunner, labels: list[str]) -> None:
     options = [option for label in labels for option in ("--label", label)]
     done = runner.invoke(app, ["saga", "start", "order", "--input", ORDER, *options, "--coordinator", api.address])
-    assert (done.exit_code, done.stderr.startswith("Invalid --label ")) == (1, True)
+    assert done.exit_code == 1
+    assert done.stderr.startswith("Invalid --label ")
     assert not api.started
 
 
@@ -178,7 +185,8 @@ def test_definition_with_broken_types(api: SagaApi, runner: CliRunner) -> None:
     broken = runner.invoke(app, ["saga", "start", "order", "--input", "{}", "--coordinator", api.address])
     api.definitions["order"] = SagaDefinition(name="order", input_type="a.B")
     lacking = runner.invoke(app, ["saga", "start", "order", "--input", "{}", "--coordinator", api.address])
-    assert (broken.exit_code, lacking.exit_code) == (1, 1)
+    assert broken.exit_code == 1
+    assert lacking.exit_code == 1
     assert broken.stderr.startswith("Cannot load the types of definition 'order': ")
     assert lacking.stderr.startswith("Definition 'order' has no descriptor for a.B.\n")
 
@@ -253,7 +261,10 @@ def test_get_draws_the_timeline(api: SagaApi, runner: CliRunner) -> None:
     api.sagas["order-1044"] = killed_saga()
     done = runner.invoke(app, ["saga", "get", "order-1044", "--coordinator", api.address], env={"COLUMNS": "200"})
     tree, _, bars = done.stdout.partition("\n\n")
-    assert (tree.count("#1"), bars.count("#1"), bars.count("█"), bars.count("▒")) == (4, 5, 61, 3)
+    assert tree.count("#1") == 4
+    assert bars.count("#1") == 5
+    assert bars.count("█") == 61
+    assert bars.count("▒") == 3
     assert max(len(line) for line in bars.splitlines()) == 100
     assert bars.splitlines()[-2].split() == ["node", "|01890a5d-ac96-1", "|01890a5d-ac96-2"]
 
@@ -269,7 +280,8 @@ def test_saga_without_intents_has_no_timeline(api: SagaApi, runner: CliRunner) -
 
 def test_get_unknown_saga(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["saga", "get", "nope", "--coordinator", api.address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr == (
         f"the coordinator at {api.address} refused: no saga has the id nope (SAGA_NOT_FOUND)\n"
         "List sagas with `amends saga list`.\n"
@@ -285,7 +297,8 @@ def test_json_output_decodes_payloads(api: SagaApi, runner: CliRunner) -> None:
     api.sagas[saga.saga_id] = saga
     command = ["saga", "get", saga.saga_id, "--json", "--coordinator", api.address]
     shown = json.loads(runner.invoke(app, command).stdout)
-    assert (shown["sagaId"], shown["state"]) == ("order-1042", "STATE_COMMITTED")
+    assert shown["sagaId"] == "order-1042"
+    assert shown["state"] == "STATE_COMMITTED"
     assert shown["input"] == {
         "@type": "type.googleapis.com/shop.orders.v1.PlaceOrder",
         "sku": "teapot",
@@ -312,7 +325,8 @@ def test_json_output_is_stable_and_escaped(api: SagaApi, runner: CliRunner, enco
     runner.charset = encoding
     command = ["saga", "get", saga.saga_id, "--json", "--coordinator", api.address]
     first, again = runner.invoke(app, command), runner.invoke(app, command)
-    assert (first.stdout, first.stderr) == (again.stdout, "")
+    assert first.stdout == again.stdout
+    assert first.stderr == ""
     shown = json.loads(first.stdout)
     assert shown["input"]["customerId"] == text
     assert list(shown["labels"]) == ["channel", "region"]

@@ -45,11 +45,14 @@ def serving(*arguments: str) -> Generator[tuple[subprocess.Popen[str], str]]:
 def test_serve_stops_on_signal(tmp_path: Path, runner: CliRunner, stop: signal.Signals) -> None:
     with serving("--ledger-url", f"sqlite:///{tmp_path / 'ledger.db'}") as (process, address):
         listed = runner.invoke(app, ["saga", "list", "--coordinator", address])
-        assert (listed.exit_code, listed.stderr) == (0, "no sagas\n")
+        assert listed.exit_code == 0
+        assert listed.stderr == "no sagas\n"
         unknown = runner.invoke(app, ["saga", "get", "nope", "--coordinator", address])
-        assert (unknown.exit_code, "(SAGA_NOT_FOUND)\n" in unknown.stderr) == (1, True)
+        assert unknown.exit_code == 1
+        assert "(SAGA_NOT_FOUND)\n" in unknown.stderr
         undefined = runner.invoke(app, ["saga", "start", "nope", "--input", "{}", "--coordinator", address])
-        assert (undefined.exit_code, "(DEFINITION_NOT_FOUND)\n" in undefined.stderr) == (1, True)
+        assert undefined.exit_code == 1
+        assert "(DEFINITION_NOT_FOUND)\n" in undefined.stderr
         process.send_signal(stop)
         assert process.wait(timeout=30) == 0
 
@@ -69,7 +72,8 @@ def test_serve_on_a_port_in_use(tmp_path: Path) -> None:
 )
 def test_serve_with_invalid_settings(runner: CliRunner, arguments: list[str], named: str) -> None:
     done = runner.invoke(app, ["serve", *arguments])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert named in done.stderr
     assert "Traceback" not in done.stderr
 
@@ -97,7 +101,8 @@ def test_migrate_is_safe_to_repeat(runner: CliRunner, tmp_path: Path) -> None:
 )
 def test_migrate_with_invalid_url(runner: CliRunner, url: str) -> None:
     done = runner.invoke(app, ["migrate", "--ledger-url", url])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr.startswith("Cannot migrate the ledger: ")
     assert "secret" not in done.stderr
 
@@ -112,5 +117,6 @@ def test_without_the_coordinator_extra(command: str, module: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT.format(module=module), command], check=False, capture_output=True, text=True
     )
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     assert done.stderr.endswith(f"(no module {module}). Add the extra to your install command: amends[coordinator]\n")

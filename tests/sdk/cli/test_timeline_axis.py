@@ -21,8 +21,11 @@ def columns(drawn: Axis) -> list[int]:
 
 def test_axis_is_linear() -> None:
     drawn = axis([1_000, 5_000, 9_000], 40)
-    assert (columns(drawn), drawn.cuts) == ([0, 20, 39], frozenset())
-    assert (drawn.column(3_000), drawn.column(0), drawn.column(99_000)) == (10, 0, 39)
+    assert columns(drawn) == [0, 20, 39]
+    assert drawn.cuts == frozenset()
+    assert drawn.column(3_000) == 10
+    assert drawn.column(0) == 0
+    assert drawn.column(99_000) == 39
 
 
 def test_long_gap_is_cut() -> None:

@@ -98,10 +98,14 @@ def test_no_line_is_wider_than_the_terminal(saga: Saga, width: int) -> None:
 def test_direction_and_outcome_have_colours() -> None:
     lanes = drawn(stuck_saga(), now_ms=42_500).lanes
     styles = [{line.plain[span.start : span.end]: span.style for span in line.spans} for line in lanes]
-    assert (styles[0]["x"], styles[0]["rejected"], styles[0][" → "]) == ("bold red", "bold red", "cyan")
-    assert (styles[1]["?"], styles[1][" ← "]) == ("yellow", "yellow")
+    assert styles[0]["x"] == "bold red"
+    assert styles[0]["rejected"] == "bold red"
+    assert styles[0][" → "] == "cyan"
+    assert styles[1]["?"] == "yellow"
+    assert styles[1][" ← "] == "yellow"
     assert styles[6]["!╌╌╌╌╌╌╌╌╌"] == styles[6]["open BUDGET_SPENT"] == "bold red"
-    assert (styles[7]["▓▓▓▓▓"], styles[7][">"]) == ("yellow", "cyan")
+    assert styles[7]["▓▓▓▓▓"] == "yellow"
+    assert styles[7][">"] == "cyan"
     assert drawn(killed_saga()).lanes[2].plain.count("▒") == 6
 
 
@@ -177,7 +181,8 @@ def test_open_dead_letter_extends_a_finished_saga() -> None:
 def test_omitted_attempts_are_counted() -> None:
     intent = Intent(step="a", direction=DIRECTION_ACTION, state=Intent.STATE_SUCCEEDED, attempts_left_out={"": 2})
     (line,) = drawn(with_calls(intent), now_ms=1_000).lanes
-    assert (line.plain.startswith("a → #1-2  "), line.plain.endswith("2 attempts")) == (True, True)
+    assert line.plain.startswith("a → #1-2  ")
+    assert line.plain.endswith("2 attempts")
 
 
 def test_late_node_label_extends_left() -> None:

@@ -18,7 +18,8 @@ def test_a_pipe_gets_a_line_for_each_change(api: SagaApi, runner: CliRunner) -> 
     end = committed_saga()
     api.changes[end.saga_id] = changes(end)
     done = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
     assert done.stdout.splitlines() == [
         "2026-11-30 00:53:20Z  order-1042  order",
         "2026-11-30 00:53:20Z  reserve  action  PENDING  #1",
@@ -34,7 +35,9 @@ def test_watch_resumes_without_duplicates(api: SagaApi, runner: CliRunner) -> No
     first, second, last = changes(end)
     api.changes[end.saga_id] = [first, None, None, second, None, None, last]
     done = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
-    assert (done.exit_code, done.stdout.count("reserve"), done.stdout.count("COMMITTED")) == (0, 2, 1)
+    assert done.exit_code == 0
+    assert done.stdout.count("reserve") == 2
+    assert done.stdout.count("COMMITTED") == 1
     assert done.stderr.splitlines() == ["the coordinator is unavailable; reconnecting ..."] * 2
     assert len(api.watched) == 5
 
@@ -54,7 +57,8 @@ def follow_steps(api: SagaApi, runner: CliRunner, command: str, pattern: str, *,
 @pytest.mark.parametrize("pattern", ["reserve", "authorize", "auth*", "reserve..authorize"])
 def test_step_may_be_called_later(api: SagaApi, runner: CliRunner, pattern: str) -> None:
     done = follow_steps(api, runner, "watch", pattern)
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert done.exit_code == 0
+    assert done.stderr == ""
 
 
 @pytest.mark.parametrize("command", ["watch", "get --follow"])
@@ -63,14 +67,16 @@ def test_step_that_the_definition_lacks_is_reported_at_once(
     api: SagaApi, runner: CliRunner, command: str, pattern: str
 ) -> None:
     done = follow_steps(api, runner, command, pattern)
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert f"Invalid --step: definition order has no step {pattern}." in done.stderr
 
 
 @pytest.mark.parametrize("pattern", ["gift", "apologize", "line", "line.7", "l*.7", "line.1..line.3"])
 def test_declared_step_without_calls_is_reported_at_the_end(api: SagaApi, runner: CliRunner, pattern: str) -> None:
     done = follow_steps(api, runner, "get --follow", pattern)
-    assert (done.exit_code, "COMMITTED" in done.stdout) == (1, True)
+    assert done.exit_code == 1
+    assert "COMMITTED" in done.stdout
     assert f"Invalid --step: saga order-1042 has no calls of {pattern}." in done.stderr
 
 
@@ -81,7 +87,8 @@ def test_unknown_step_is_reported_at_the_end_without_a_definition(
     if not client_driven:
         api.definitions.clear()
     done = follow_steps(api, runner, "watch", "typo", client_driven=client_driven)
-    assert (done.exit_code, "COMMITTED" in done.stdout) == (1, True)
+    assert done.exit_code == 1
+    assert "COMMITTED" in done.stdout
     assert "has no calls of typo." in done.stderr
 
 
@@ -110,13 +117,15 @@ def test_initial_error_is_not_retried(
 ) -> None:
     api.refusals["WatchSaga"] = lambda context: refuse(context, code, reason, "no")
     done = runner.invoke(app, ["saga", "watch", "s", "--coordinator", api.address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert advice in done.stderr
 
 
 def test_id_conflicts_with_filters(api: SagaApi, runner: CliRunner) -> None:
     done = runner.invoke(app, ["saga", "watch", "s", "--attention", "--coordinator", api.address])
-    assert (done.exit_code, done.stdout) == (1, "")
+    assert done.exit_code == 1
+    assert done.stdout == ""
     assert done.stderr.startswith("Give either a saga id or filters")
 
 

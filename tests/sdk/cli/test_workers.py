@@ -49,7 +49,8 @@ def test_workers_share_a_port_restart_and_stop(postgres_ledger, runner):
         assert [line.split()[1] for line in listed().splitlines()] == ["STATE", "active", "active"]
         assert listed("--all").count("fenced") == 1
         supervisor.terminate()
-        assert (supervisor.stdout.read(), supervisor.wait()) == ("", 0)
+        assert supervisor.stdout.read() == ""
+        assert supervisor.wait() == 0
     assert ask(postgres_ledger, "SELECT released FROM node") == [(True,)] * 3
 
 
@@ -65,7 +66,8 @@ def test_workers_drain_when_the_supervisor_is_killed(postgres_ledger):
 @pytest.mark.exhaustive
 def test_a_failed_first_start_ends_the_command(postgres_database):
     done = subprocess.run([*SERVE, postgres_database], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     assert "run `amends migrate`" in done.stderr
     assert "Traceback" not in done.stderr
 

@@ -65,7 +65,8 @@ def test_options_reach_the_compensation_that_an_annotation_names():
     saga.step("a", Book(), compensation_timeout=SECOND, compensation_retry=PATIENT)
     found = saga.definition().steps[0].compensation
     assert found.method == CancelBooking.full_name
-    assert (found.timeout.seconds, found.retry.maximum_refusal_count) == (1, 3)
+    assert found.timeout.seconds == 1
+    assert found.retry.maximum_refusal_count == 3
 
 
 async def two_arguments(request, response): ...

@@ -31,4 +31,5 @@ def test_lost_connection_does_not_shorten_the_wait_for_a_busy_saga(monkeypatch):
             return type(saga.outcome).__name__
 
     monkeypatch.setattr(Transport, "call_once", failing)
-    assert (run(main), reasons) == ("Committed", [])
+    assert run(main) == "Committed"
+    assert reasons == []

@@ -97,7 +97,9 @@ async def test_start_registers_once_and_pins_the_version(client: SagaClient, coo
     assert isinstance(registration, api.RegisterSagaDefinitionRequest)
     assert registration.definition == trip.definition()
     assert isinstance(request, api.StartSagaRequest)
-    assert (request.saga_id, request.definition_name, dict(request.labels)) == ("trip-1", "trip", {"team": "travel"})
+    assert request.saga_id == "trip-1"
+    assert request.definition_name == "trip"
+    assert dict(request.labels) == {"team": "travel"}
     assert {request.definition_version} == coordinator.registered
     assert request.input.value == wanted.SerializeToString(deterministic=True)
     assert request.input.type_url == "type.googleapis.com/typed.v1.PlanTrip"
@@ -208,7 +210,8 @@ async def test_committed_outcome_can_be_unproven(client: SagaClient, coordinator
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     await coordinator.end(ended(State.STATE_COMMITTED, unproven=True, purged=True))
     end = await client.handle("trip", "trip-1").wait()
-    assert (end, end.unproven) == (Committed("trip-1", None, purged=True), True)
+    assert end == Committed("trip-1", None, purged=True)
+    assert end.unproven
     with pytest.raises(OutputPurgedError) as caught:
         await handle.wait()
     assert caught.value.end.unproven
@@ -343,7 +346,8 @@ async def test_unreachable_coordinator(dead_address: str) -> None:
     assert f"no coordinator answers at {dead_address}; start one with `amends dev` or check the address" in str(
         caught.value
     )
-    assert (caught.value.reason, caught.value.status_code) == ("NO_COORDINATOR", grpc.StatusCode.UNAVAILABLE)
+    assert caught.value.reason == "NO_COORDINATOR"
+    assert caught.value.status_code == grpc.StatusCode.UNAVAILABLE
 
 
 async def test_abort_is_retried(client: SagaClient, coordinator: FakeCoordinator) -> None:

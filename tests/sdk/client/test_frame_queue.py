@@ -23,4 +23,5 @@ def test_frame_takes_the_leading_items_that_fit_and_at_least_one(sizes, counts):
     frames = [queue.take(10) for _ in counts]
     assert [len(frame) for frame in frames] == counts
     assert [number for frame in frames for number in frame] == list(range(len(sizes)))
-    assert (queue.size_bytes, queue.take(10)) == (0, [])
+    assert queue.size_bytes == 0
+    assert queue.take(10) == []

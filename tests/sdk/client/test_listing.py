@@ -147,7 +147,8 @@ class Tier(str, Enum):  # noqa: UP042 - its str() is "Tier.GOLD", unlike that of
 async def test_a_lock_is_sent_as_text(client, coordinator, lock, value):
     assert [saga async for saga in client.list(lock=lock)] == []
     sent = coordinator.received[0].request
-    assert (sent.lock_name, sent.lock_value) == ("account", value)
+    assert sent.lock_name == "account"
+    assert sent.lock_value == value
 
 
 @pytest.mark.parametrize("value", ["", None, True, 1.5, ["a"], datetime(2027, 1, 2, tzinfo=UTC), "\ud800"])

@@ -59,7 +59,9 @@ async def test_idle_timeouts_and_a_kill_behind_nginx(tmp_path, error_page):
         await participant.start()
 
         ran, waited, watched = await results
-        assert (type(ran), type(waited), watched[-1].state) == (Committed, Committed, Saga.STATE_COMMITTED)
+        assert type(ran) is Committed
+        assert type(waited) is Committed
+        assert watched[-1].state == Saga.STATE_COMMITTED
         assert len({saga.write_count for saga in watched}) == len(watched)
         await cli.communicate()
         assert cli.returncode == 0

@@ -23,4 +23,5 @@ OK = Answer(outcome=Outcome.SUCCEEDED, status_code="OK")
 )
 def test_added_fields_are_not_compared(expected, added):
     found = replace(expected, **added)
-    assert (found, hash(found)) == (expected, hash(expected))
+    assert found == expected
+    assert hash(found) == hash(expected)

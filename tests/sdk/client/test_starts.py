@@ -366,4 +366,5 @@ async def test_each_start_has_its_own_trace_and_error(coordinator: HoldingCoordi
     error = observed[0]
     assert isinstance(error, SagaIdInUseError)
     assert str(error) == "starting saga 'trip-1': exists already [SAGA_ID_IN_USE]"
-    assert (error.reason, error.status_code) == ("SAGA_ID_IN_USE", grpc.StatusCode.ALREADY_EXISTS)
+    assert error.reason == "SAGA_ID_IN_USE"
+    assert error.status_code == grpc.StatusCode.ALREADY_EXISTS

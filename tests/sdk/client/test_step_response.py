@@ -73,7 +73,8 @@ async def test_step_without_a_response_gives_no_default(client, store):
     for step, state in ((wrap, "skipped"), (extra, "failed")):
         with pytest.raises(NoStepResponseError) as missing:
             await handle.step_response(step)
-        assert (missing.value.step, missing.value.state) == (step.name, state)
+        assert missing.value.step == step.name
+        assert missing.value.state == state
 
 
 @with_store

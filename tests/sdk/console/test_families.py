@@ -114,7 +114,8 @@ async def test_large_children_end_the_nesting(family, monkeypatch):
 
 async def test_an_invalid_parent_is_shown_as_text(family):
     response = await family.web.get("/sagas", params={"parent": f'">{MARKUP}'})
-    assert (response.status_code, listed(response.text)) == (400, [])
+    assert response.status_code == 400
+    assert listed(response.text) == []
     assert "parent_saga_id" in response.text
     assert "<i class=" not in response.text
 

@@ -53,7 +53,8 @@ async def test_form_and_saga_page_show_an_ignored_signal(site):
     handle = await site.sagas.start(saga, Note([]), saga_id="picky")
     async with site.http("operator") as client:
         response = await submit(client, "/sagas/picky/signal?step=answer", reason="x", payload='{"is_final": false}')
-        assert (response.status_code, "The step ignored this signal" in response.text) == (400, True)
+        assert response.status_code == 400
+        assert "The step ignored this signal" in response.text
         assert "ignored 1 signal that" in (await client.get("/sagas/picky")).text
         for _ in range(10):
             await handle.signal("answer", Answer(is_final=False))
@@ -124,7 +125,9 @@ async def test_bad_urls_get_an_explanation(site):
             ("/nothing", 404, "no such page"),
         ):
             response = await client.get(path)
-            assert (response.status_code, text in response.text, "<i " in response.text) == (status, True, False), path
+            assert response.status_code == status, path
+            assert text in response.text, path
+            assert "<i " not in response.text, path
 
 
 @pytest.mark.slow
@@ -154,5 +157,6 @@ async def test_abort_resolve_and_bulk_resolve(site):
             await pause()
     for saga_id in ("s1", "s2"):
         saga = await site.sagas.get(saga_id)
-        assert (saga.state, saga.intents[-1].resolved_by) == (Saga.STATE_COMPENSATED, "operator")
+        assert saga.state == Saga.STATE_COMPENSATED
+        assert saga.intents[-1].resolved_by == "operator"
     assert not site.vault.undone

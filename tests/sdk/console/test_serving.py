@@ -57,10 +57,12 @@ def test_console_runs_from_a_wheel_outside_the_checkout(tmp_path):
             assert "needs a coordinator with authentication" in refused.text
             assert "Secure" in refused.headers["set-cookie"]
             dev.send_signal(signal.SIGINT)
-            assert ("Traceback" in dev.stdout.read(), dev.wait()) == (False, 0)
+            assert "Traceback" not in dev.stdout.read()
+            assert dev.wait() == 0
             assert "Coordinator unavailable" in client.get(url).text
             console.terminate()
-            assert ("Traceback" in console.stdout.read(), console.wait()) == (False, 0)
+            assert "Traceback" not in console.stdout.read()
+            assert console.wait() == 0
 
 
 @pytest.mark.exhaustive
@@ -73,4 +75,5 @@ def test_demo_leaves_sagas_in_every_state():
             assert states >= {"RUNNING", "COMMITTED", "COMPENSATING", "COMPENSATED", "COMPENSATION_FAILED"}
             assert "approved&#34;: false" in client.get("/sagas/gift-3/signal?step=approval").text
         demo.send_signal(signal.SIGINT)
-        assert ("inconsistent=0" in demo.stdout.read(), demo.wait()) == (True, 0)
+        assert "inconsistent=0" in demo.stdout.read()
+        assert demo.wait() == 0

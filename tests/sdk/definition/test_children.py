@@ -75,8 +75,10 @@ def order() -> Saga[Order, None]:
 def test_the_parent_contains_the_whole_definition_of_each_child(order: Saga[Order, None]) -> None:
     order.step("ship", shipment(order.input.parcel), compensation=lambda shipped: returns(shipped))  # noqa: PLW0108 - shows the reference
     (step,) = order.definition().steps
-    assert (step.action.saga, step.compensation.saga) == (shipment.definition(), returns.definition())
-    assert (step.action.method, step.compensation.method) == ("", "")
+    assert step.action.saga == shipment.definition()
+    assert step.compensation.saga == returns.definition()
+    assert step.action.method == ""
+    assert step.compensation.method == ""
     assert list(step.action.request.bindings) == [pb.Binding(target="sku", input="parcel.sku")]
     assert step.compensation.request.bindings[0].step_response == pb.StepField(step="ship", path="tracking")
     assert not order.definition().HasField("timeout")
@@ -209,7 +211,8 @@ def test_a_bare_handler_is_filled_by_name() -> None:
     saga = new_shipment()
     saga.on_dead_letter(page, timeout=SECOND)
     action = saga.definition().on_dead_letter.action
-    assert (action.method, action.timeout.seconds) == ("children_test.Depot/Page", 1)
+    assert action.method == "children_test.Depot/Page"
+    assert action.timeout.seconds == 1
     assert not action.HasField("request")
 
 

@@ -35,11 +35,9 @@ pytestmark = pytest.mark.unit
 
 def test_definition_contains_every_step_and_binding() -> None:
     definition = whole_saga().definition()
-    assert (definition.name, definition.input_type, definition.output_type) == (
-        "trip",
-        "typed.v1.PlanTrip",
-        "typed.v1.TripPlanned",
-    )
+    assert definition.name == "trip"
+    assert definition.input_type == "typed.v1.PlanTrip"
+    assert definition.output_type == "typed.v1.TripPlanned"
     assert [(step.name, step.kind, list(step.after)) for step in definition.steps] == [
         ("quote", pb.STEP_KIND_READ_ONLY, []),
         ("book", pb.STEP_KIND_COMPENSATABLE, ["quote"]),
@@ -77,12 +75,15 @@ def test_options_of_steps_and_sagas_are_in_the_definition() -> None:
     step = definition.steps[0]
     assert definition.timeout == Duration(seconds=300)
     assert definition.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_HALT
-    assert (step.participant, step.guarantee) == ("travel", Guarantee.BARRIER.value)
+    assert step.participant == "travel"
+    assert step.guarantee == Guarantee.BARRIER.value
     assert step.action.timeout == Duration(seconds=1, nanos=500_000_000)
     assert step.action.retry == pb.RetryPolicy(initial_delay=Duration(seconds=1), maximum_refusal_count=3)
-    assert (step.compensation.by_key, step.compensation.timeout) == (True, Duration(seconds=3))
+    assert step.compensation.by_key
+    assert step.compensation.timeout == Duration(seconds=3)
     assert step.compensation.retry == pb.RetryPolicy(total_timeout=Duration(seconds=86_400))
-    assert (step.lookup.timeout, step.lookup.HasField("retry")) == (Duration(seconds=4), False)
+    assert step.lookup.timeout == Duration(seconds=4)
+    assert not step.lookup.HasField("retry")
     assert not definition.HasField("output")
     assert definition.output_type == ""
 
@@ -120,19 +121,21 @@ def test_unknown_outcome_options_are_in_the_definition() -> None:
     assert list(step.action.removed_rejected_codes) == [codes.STATUS_CODE_NOT_FOUND]
     assert list(step.action.already_done_codes) == [codes.STATUS_CODE_ALREADY_EXISTS]
     assert step.action.idempotency_window == Duration(seconds=3_600)
-    assert (step.on_unknown, step.settle_delay.seconds, step.at_most_once) == (pb.ON_UNKNOWN_PARK, 60, True)
+    assert step.on_unknown == pb.ON_UNKNOWN_PARK
+    assert step.settle_delay.seconds == 60
+    assert step.at_most_once
     assert step.compensation.nothing_to_undo_codes == codes.StatusCodes()
     assert step.compensation.HasField("nothing_to_undo_codes")
-    assert (step.guarantee, step.action.guarantee) == (0, 0)
-    assert (step.compensation.guarantee, step.lookup.guarantee) == (codes.GUARANTEE_NONE, codes.GUARANTEE_KEY)
+    assert step.guarantee == 0
+    assert step.action.guarantee == 0
+    assert step.compensation.guarantee == codes.GUARANTEE_NONE
+    assert step.lookup.guarantee == codes.GUARANTEE_KEY
     assert step.compensation.request.bindings[1].failure == pb.FAILURE_FIELD_MESSAGE
     assert list(beside.compensation.nothing_to_undo_codes.codes) == [codes.STATUS_CODE_NOT_FOUND]
-    assert (step.after_none, beside.after_none, list(issue.after), issue.at_most_once) == (
-        False,
-        True,
-        ["book", "quiet"],
-        True,
-    )
+    assert not step.after_none
+    assert beside.after_none
+    assert list(issue.after) == ["book", "quiet"]
+    assert issue.at_most_once
     assert [(each.name, each.after_none) for each in definition.on_compensated] == [("told", False), ("beside", True)]
     resolved = resolve(definition)
     assert [each.kind for each in resolved.on_compensated] == [pb.STEP_KIND_RETRIABLE] * 2
@@ -148,7 +151,8 @@ def test_the_descriptors_are_complete_and_in_order() -> None:
     service = pool.FindServiceByName("typed.v1.TravelService")
     assert pool.FindMessageTypeByName("typed.v1.PlanTrip").file.name == "typed/v1/typed.proto"
     options = step_options(service.methods_by_name["Book"])
-    assert (options.compensation, options.timeout.seconds) == ("CancelBooking", 2)
+    assert options.compensation == "CancelBooking"
+    assert options.timeout.seconds == 2
 
 
 @pytest.mark.slow

@@ -24,7 +24,8 @@ class Travel(TravelServiceServicer):
 def test_method_has_its_full_name_and_types() -> None:
     book = method(TravelServiceServicer.Book, BookRequest, BookResponse)
     assert book.full_name == "typed.v1.TravelService/Book"
-    assert (book.request, book.response) == (BookRequest, BookResponse)
+    assert book.request == BookRequest
+    assert book.response == BookResponse
     assert repr(book) == "<method typed.v1.TravelService/Book>"
 
 

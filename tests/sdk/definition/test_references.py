@@ -53,7 +53,8 @@ def test_a_reference_names_nested_fields() -> None:
     saga = new_saga()
     source = source_of(saga.input.passenger.email)
     assert source is not None
-    assert (source.root, source.path) == ("input", ("passenger", "email"))
+    assert source.root == "input"
+    assert source.path == ("passenger", "email")
     assert repr(saga.input.passenger.email) == "<reference saga.input.passenger.email>"
 
 

@@ -100,7 +100,8 @@ async def test_broken_transaction_is_never_reported_as_done(participant, caplog,
     participant.handlers.do = lambda session: (write_effect(session), mistake(session.alias))[0]
     assert (await participant.do(STEP)).code is UNKNOWN
     assert reason in caplog.text
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
     participant.handlers.do = write_effect
     assert (await participant.do(STEP)).code is OK
     assert participant.database.effects() == ["s-1"]
@@ -116,7 +117,8 @@ async def test_rejection_after_a_caught_integrity_error_is_recorded(participant)
 
     participant.handlers.do = body
     assert (await participant.do(STEP)).sealed
-    assert (participant.database.effects(), participant.database.rows()) == ([], {"s-1/do/action": "rejected"})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
 
 @pytest.mark.parametrize("error", [ValueError("no mail server"), Rejected("too late")], ids=["error", "rejection"])
@@ -130,7 +132,8 @@ async def test_failing_on_commit_hook_does_not_hide_the_commit(participant, capl
 
     participant.handlers.do = lambda session: (transaction.on_commit(hook, session.alias), write_effect(session))[1]
     assert [(await participant.do(STEP)).code for _ in range(2)] == [OK, OK]
-    assert (seen, participant.database.effects()) == ([{"s-1/do/action": "done"}], ["s-1"])
+    assert seen == [{"s-1/do/action": "done"}]
+    assert participant.database.effects() == ["s-1"]
     assert "an on_commit hook failed" in caplog.text
 
 
@@ -147,9 +150,11 @@ async def test_deferred_constraint_fails_the_call(participant):
 
     participant.handlers.do = body
     assert (await participant.do(STEP)).code is UNKNOWN
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
     participant.handlers.do = write_effect
-    assert ((await participant.do(STEP)).code, hooks) == (OK, [])
+    assert (await participant.do(STEP)).code == OK
+    assert hooks == []
 
 
 @pytest.mark.parametrize("call", ["do", "undo", "find"])
@@ -165,7 +170,9 @@ async def test_lost_commit_is_unknown(participant, call, monkeypatch):
     participant.handlers.do = refuse
     monkeypatch.setattr(type(connections[participant.database.sessions]), "_commit", lose)
     answer = await getattr(participant, call)(STEP)
-    assert (answer.code, answer.sealed, participant.database.rows()) == (UNKNOWN, False, {})
+    assert answer.code == UNKNOWN
+    assert not answer.sealed
+    assert participant.database.rows() == {}
 
 
 def nested(alias):
@@ -235,7 +242,8 @@ async def test_misuse_is_refused_with_a_reason(sqlite_url, caplog, handler, reas
     async with django_database_at(sqlite_url) as database:
         assert (await call_with(database, handler)).code is UNKNOWN
         assert reason in caplog.text
-        assert (database.effects(), database.rows()) == ([], {})
+        assert database.effects() == []
+        assert database.rows() == {}
 
 
 @amends.django.atomic
@@ -298,7 +306,8 @@ async def test_locked_sqlite_database_runs_nothing(sqlite_url, mode):
             other.execute("BEGIN")
             other.execute("SELECT * FROM effect").fetchall()
             assert (await participant.do(STEP)).code is UNKNOWN  # The reader blocks the commit.
-        assert ((await participant.do(STEP)).code, database.effects()) == (OK, ["s-1"])
+        assert (await participant.do(STEP)).code == OK
+        assert database.effects() == ["s-1"]
 
 
 async def test_unreachable_database_is_not_executed(tmp_path):
@@ -423,7 +432,8 @@ async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
 
     async with django_database_at(sqlite_url) as database:
         await call_with(database, leak, calls=2)
-        assert (found, database.effects()) == ([False, False], [])
+        assert found == [False, False]
+        assert database.effects() == []
 
 
 async def test_handler_that_outlives_its_server_closes_its_connection(tmp_path):

@@ -225,7 +225,8 @@ async def test_an_embedded_client_runs_the_starts_of_steps(new_url, tmp_path):
                 for name, end in (("rejected", Compensated), (step.name, Committed)):
                     assert isinstance(await (await client.start(saga_of(step), Order(name))).wait(), end)
             await eventually(lambda: len(seen) == 2, what="both starts are delivered")
-        assert (sorted(seen), await in_thread(waiting)) == (["start_in_atomic", "start_in_effect"], [])
+        assert sorted(seen) == ["start_in_atomic", "start_in_effect"]
+        assert await in_thread(waiting) == []
 
 
 async def test_commands_report_bad_arguments(tmp_path):

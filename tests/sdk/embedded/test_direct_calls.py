@@ -170,7 +170,8 @@ async def test_own_sagas_use_no_socket_and_other_clients_do(url, monkeypatch):
             for each in kind.__subclasses__():
                 monkeypatch.setattr(each, "__init__", recording(each.__init__, methods))
         outcomes = await asyncio.gather(*(client.run(saga, Job()) for _ in range(20)))
-        assert ({type(each) for each in outcomes}, methods) == ({Committed}, [])
+        assert {type(each) for each in outcomes} == {Committed}
+        assert methods == []
         async with SagaClient(amends.embedded_address(url)) as other:
             assert isinstance(await other.run(saga, Job()), Committed)
     assert b"/amends.v1.SagaService/StartSaga" in methods
@@ -187,7 +188,8 @@ async def test_a_run_uses_the_socket_only_for_a_large_request(url, monkeypatch, 
     monkeypatch.setattr(DirectCalls, "call", recorded)
     async with amends.embedded(url, services=[desk]) as client:
         assert await (await client.start(measure(size))).result() == size
-    assert ("ExecuteStep" in paths, "EndRun" in paths) == (size == 1, True)
+    assert ("ExecuteStep" in paths) == (size == 1)
+    assert "EndRun" in paths
 
 
 async def test_a_function_receives_a_rejection_after_a_sleep(url, path):
@@ -301,7 +303,8 @@ async def test_only_the_trace_and_baggage_of_the_caller_reach_the_steps(url, pat
 async def test_concurrency_limit(url, path):
     async with amends.embedded(url, services=[desk]) as client:
         outcomes = await asyncio.gather(*(client.run(saga_of(limited), Job()) for _ in range(12)))
-    assert ({type(each) for each in outcomes}, max(accumulate(seen))) == ({Committed}, 2)
+    assert {type(each) for each in outcomes} == {Committed}
+    assert max(accumulate(seen)) == 2
 
 
 async def test_start_errors_equal_those_of_another_client(url):

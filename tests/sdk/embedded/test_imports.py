@@ -45,4 +45,5 @@ def test_a_new_and_a_current_ledger_load_nothing_unused(tmp_path):
         done = subprocess.run([sys.executable, "example.py"], cwd=tmp_path, check=False, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         outcome, *modules = done.stdout.split()
-        assert (outcome, UNUSED.intersection(modules)) == ("Committed", set())
+        assert outcome == "Committed"
+        assert UNUSED.intersection(modules) == set()

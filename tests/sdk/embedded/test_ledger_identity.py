@@ -85,7 +85,8 @@ async def test_changed_search_path_keeps_the_ledger(hosted, is_older):
         await asyncio.to_thread(bootstrap.migrate, hosted.url())
         await buy(hosted.url(), name="renamed")
     await buy(hosted.url(path="public,extensions"))
-    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger"])
+    assert calls == ["default"]
+    assert hosted.ledgers() == ["amends_ledger"]
 
 
 async def test_ledger_is_found_after_its_schema_leaves_the_path(hosted):
@@ -95,7 +96,8 @@ async def test_ledger_is_found_after_its_schema_leaves_the_path(hosted):
     await buy(hosted.url())
     with pytest.raises(EmbeddedError, match="in tenant is meant: set AMENDS_LEDGER_SCHEMA"):
         await amends.embedded(hosted.url(), services=[mail], name="mail").__aenter__()
-    assert (calls, hosted.ledgers()) == (["default"], ["tenant"])
+    assert calls == ["default"]
+    assert hosted.ledgers() == ["tenant"]
 
 
 @pytest.mark.exhaustive
@@ -116,7 +118,8 @@ async def test_ledger_that_appears_on_the_path_does_not_replace_the_used_one(hos
     async with amends.embedded(hosted.url(path="public"), services=[mail], name="mail", settings=QUICK):
         pass
     await buy(hosted.url())
-    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger", "public"])
+    assert calls == ["default"]
+    assert hosted.ledgers() == ["amends_ledger", "public"]
 
 
 @pytest.mark.exhaustive
@@ -128,7 +131,8 @@ async def test_second_application_keeps_its_ledger_when_the_path_becomes_the_def
     await buy(hosted.url(), name="billing")
     hosted.run("ALTER DATABASE {database} RESET search_path")
     await buy(hosted.url(), name="billing")
-    assert (calls, hosted.ledgers()) == (["billing"], ["amends_ledger", "amends_ledger_billing"])
+    assert calls == ["billing"]
+    assert hosted.ledgers() == ["amends_ledger", "amends_ledger_billing"]
 
 
 @pytest.mark.exhaustive
@@ -142,9 +146,11 @@ async def test_role_with_the_default_path_stays_apart_from_a_ledger_that_it_can_
     await asyncio.to_thread(bootstrap.migrate, hosted.url())
     await buy(hosted.url())
     await buy(hosted.url("other"), ledger_schema=schema)
-    assert (len(calls), hosted.ledgers()) == (1, [schema])
+    assert len(calls) == 1
+    assert hosted.ledgers() == [schema]
     await buy(hosted.url("other"))
-    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", schema])
+    assert len(calls) == 2
+    assert hosted.ledgers() == ["amends_ledger", schema]
 
 
 @pytest.fixture
@@ -183,7 +189,8 @@ async def test_set_of_another_client_does_not_hide_the_ledger(hosted, pooled, lo
         await asyncio.to_thread(bootstrap.migrate, url)
         await buy(url)
         assert sql(url, SESSION_STATE) == state
-    assert (calls, hosted.ledgers()) == (["default"], [schema])
+    assert calls == ["default"]
+    assert hosted.ledgers() == [schema]
 
 
 async def test_coordinator_and_reader_find_an_older_ledger_after_a_set(hosted, pooled, sockets):
@@ -219,7 +226,8 @@ async def test_ledger_created_after_a_set_is_found_without_it(hosted, pooled):
         await buy(url)
         await buy(url)
     await buy(hosted.url())
-    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger"])
+    assert calls == ["default"]
+    assert hosted.ledgers() == ["amends_ledger"]
 
 
 async def test_ledger_that_a_set_selected_is_refused_without_it(hosted, pooled):
@@ -230,7 +238,8 @@ async def test_ledger_that_a_set_selected_is_refused_without_it(hosted, pooled):
             await buy(hosted.url())
         await buy(hosted.url("other"))
         await buy(url)
-    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "tenant"])
+    assert len(calls) == 2
+    assert hosted.ledgers() == ["amends_ledger", "tenant"]
 
 
 @pytest.mark.sampled(1)
@@ -253,7 +262,8 @@ async def test_pooler_that_ignores_the_path_of_the_url_does_not_hide_the_ledger(
         with pytest.raises(EmbeddedError, match=r"ignores the URL's search_path.* in tenant.*AMENDS_LEDGER_SCHEMA"):
             await buy(url)
         await buy(url, ledger_schema="tenant")
-    assert (calls, hosted.ledgers()) == (["default"], ["tenant"])
+    assert calls == ["default"]
+    assert hosted.ledgers() == ["tenant"]
 
 
 async def test_path_that_a_pooler_ignored_creates_no_ledger_on_a_direct_connection(hosted, pooled):
@@ -262,7 +272,8 @@ async def test_path_that_a_pooler_ignored_creates_no_ledger_on_a_direct_connecti
         await buy(url)
     with pytest.raises(EmbeddedError, match="in amends_ledger is meant: set AMENDS_LEDGER_SCHEMA"):
         await buy(hosted.url(path="tenant"))
-    assert (calls, hosted.ledgers()) == (["default"], ["amends_ledger"])
+    assert calls == ["default"]
+    assert hosted.ledgers() == ["amends_ledger"]
 
 
 @pytest.mark.exhaustive
@@ -274,7 +285,8 @@ async def test_second_application_gets_the_same_ledger_with_and_without_a_set(ho
     with pooled("SET search_path TO public") as url:
         await buy(url, name="billing")
     await buy(hosted.url(), name="billing")
-    assert (len(calls), hosted.ledgers()) == (1, ["amends_ledger", *own])
+    assert len(calls) == 1
+    assert hosted.ledgers() == ["amends_ledger", *own]
 
 
 @pytest.mark.exhaustive
@@ -289,7 +301,8 @@ async def test_connect_query_keeps_its_ledger_beside_others(hosted, pooled):
         sql(url, "SET search_path TO public")
         with pytest.raises(EmbeddedError, match="the one in tenant is meant"):
             await buy(url)
-    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "extensions", "tenant"])
+    assert len(calls) == 2
+    assert hosted.ledgers() == ["amends_ledger", "extensions", "tenant"]
 
 
 @pytest.mark.exhaustive
@@ -299,7 +312,8 @@ async def test_path_that_a_pooler_takes_from_the_url_keeps_copies_apart(hosted, 
     with pooled(path="tenant,public", connect_query="SET search_path TO tenant, public") as url:
         await buy(url)
         await buy(url)
-    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger", "tenant"])
+    assert len(calls) == 2
+    assert hosted.ledgers() == ["amends_ledger", "tenant"]
 
 
 @pytest.mark.parametrize("migrates_first", [False, True])
@@ -309,7 +323,8 @@ async def test_new_ledger_is_hidden_from_the_api_role_of_supabase(hosted, migrat
     if migrates_first:
         await asyncio.to_thread(bootstrap.migrate, hosted.url())
     await buy(hosted.url(), name="shop")
-    assert (calls, hosted.ledgers()) == (["shop"], ["amends_ledger"])
+    assert calls == ["shop"]
+    assert hosted.ledgers() == ["amends_ledger"]
     assert hosted.run("SELECT * FROM information_schema.table_privileges WHERE grantee = 'anon'") == []
 
 
@@ -339,7 +354,8 @@ async def test_each_refusal_names_its_remedy(hosted):
         await refused(remedy)
         hosted.run(statement)
     await buy(hosted.url("anon"), "order-2")
-    assert (len(calls), hosted.ledgers()) == (2, ["amends_ledger"])
+    assert len(calls) == 2
+    assert hosted.ledgers() == ["amends_ledger"]
     hosted.run("UPDATE amends_ledger.amends_version SET version_num = '0021'")
     await refused("as the role that owns the tables")
 

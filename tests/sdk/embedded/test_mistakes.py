@@ -157,7 +157,8 @@ async def test_long_ledger_path_odd_directory_and_deleted_sockets(tmp_path, sock
     os.utime(left.api, (0, 0))
     async with amends.embedded(f"sqlite:///{folder}/sagas.db", services=SERVICES) as client:
         assert (await client.run(buy, Order())).output.pid == os.getpid()
-        assert (left.link.parent.stat().st_mode & 0o777, left.api.exists()) == (0o700, False)
+        assert left.link.parent.stat().st_mode & 0o777 == 0o700
+        assert not left.api.exists()
         for path in files_in(directory):
             path.unlink()
         await eventually(lambda: "was deleted" in caplog.text, what="an error in the log")
@@ -202,11 +203,9 @@ def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://{CLOSED_ADDRESS}")
     assert not node.identify(url, {})[0].telemetry().enabled
     config = node.identify(url, {"otlp_endpoint": "http://localhost:2"})[0].telemetry()
-    assert (config.otlp_metrics.endpoint, config.prometheus_port, config.console_metrics) == (
-        "http://localhost:2",
-        0,
-        False,
-    )
+    assert config.otlp_metrics.endpoint == "http://localhost:2"
+    assert config.prometheus_port == 0
+    assert config.console_metrics is False
 
 
 async def test_async_handler_that_awaits_after_it_blocks_is_named_at_its_retry(url, caplog):

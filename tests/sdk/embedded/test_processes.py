@@ -93,7 +93,8 @@ def test_ctrl_c_finishes_the_step_and_closes_the_ledger(terminal, url, tmp_path,
     job = terminal.start(f"{PROGRAM} interrupt {url}")
     assert job.process.wait(TIMEOUT_S) in {-signal.SIGINT, 1}  # CPython forgets the signal if a thread calls exec()
     output = job.output
-    assert (output.count("Traceback"), output.splitlines()[-1]) == (1, "KeyboardInterrupt")
+    assert output.count("Traceback") == 1
+    assert output.splitlines()[-1] == "KeyboardInterrupt"
     assert files_in(sockets) == []
     with closing(sqlite3.connect(tmp_path / "sagas.db")) as ledger:
         assert ledger.execute("SELECT released FROM node").fetchall() == [(1,)]

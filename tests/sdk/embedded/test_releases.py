@@ -63,7 +63,8 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
             client.abort(saga_id, reason="test")
             client.handle(till.pay, saga_id).wait(BOUND)
         result = CliRunner().invoke(app, ["check", till.__name__, "--against", url, "--json"])
-    assert (result.exit_code, json.loads(result.stdout)["findings"]) == (0, [])
+    assert result.exit_code == 0
+    assert json.loads(result.stdout)["findings"] == []
 
 
 @pytest.mark.exhaustive
@@ -78,10 +79,12 @@ def test_check_and_start_up_name_exactly_the_sagas_whose_client_fails(tmp_path):
         return set(re.findall(r"definition (?:client:)?(\w+), [^:]+ 1 unfinished saga", text))
 
     old = run("old", sys.executable, "-m", module, url)
-    assert (old.returncode, old.stdout) == (0, ""), old.stderr
+    assert old.returncode == 0, old.stderr
+    assert old.stdout == "", old.stderr
     check = run("new", Path(sys.executable).with_name("amends"), "check", module, "--against", url)
     new = run("new", sys.executable, "-m", module, url)
-    assert (check.returncode, new.returncode) == (1, 0), check.stderr + new.stderr
+    assert check.returncode == 1, check.stderr + new.stderr
+    assert new.returncode == 0, check.stderr + new.stderr
     failed = {line.split()[0] for line in new.stdout.splitlines()}
     assert named(check.stdout) == named(new.stderr) == failed
     assert failed == {

@@ -134,7 +134,8 @@ async def test_rejection_in_a_task_group_undoes_the_others_and_sends_no_pivot(sh
             group.create_task(saga.pivot("pay", shop.do("pay")))
 
     failure = (await shop.run(flow)).failure
-    assert (failure.step, failure.metadata) == ("b", {"item": "b"})
+    assert failure.step == "b"
+    assert failure.metadata == {"item": "b"}
     assert shop.log == ["a", "undo a"]
 
 

@@ -36,7 +36,8 @@ def test_a_query_with_an_oversized_response_runs_once():
     async def main():
         async with Rehearsal({"reports": [service]}) as rehearsal:
             end = await rehearsal.client.run(flow, Report())
-        assert (end.output, len(calls)) == (Report("RESPONSE_TOO_LARGE"), 1)
+        assert end.output == Report("RESPONSE_TOO_LARGE")
+        assert len(calls) == 1
 
     run(main)
 

@@ -59,7 +59,8 @@ async def test_saga_keeps_its_branch_or_calls_nothing(shop, code, first, second)
         assert shop.log == [branch]
         assert ("needs code that reaches saga.patched('edit')" in letters[0].last_error) == (first == "patched")
     else:
-        assert (shop.log, list(letters)) == ([branch, "pay"], [])
+        assert shop.log == [branch, "pay"]
+        assert list(letters) == []
 
 
 @pytest.mark.parametrize(("deploy_s", "branch"), [(30, "new"), (90, "old")])

@@ -220,7 +220,8 @@ async def test_wait_withholds_the_reply_to_another_question(shop):
         await answer(handle, 1, "kept")
         request = WaitSagaRequest(saga_id="s", step="add__reply_1", event_id="lost")
         waited = await SagaServiceStub(shop.rehearsal.channel).WaitSaga(request)
-    assert (waited.event_id, waited.step.HasField("response")) == ("", False)
+    assert waited.event_id == ""
+    assert not waited.step.HasField("response")
 
 
 @on_virtual_time

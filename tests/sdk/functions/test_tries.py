@@ -115,7 +115,8 @@ async def test_uncaught_failure_past_the_pivot_parks_its_step(shop):
         await saga.try_call("extend", shop.do("extend", is_refused=True), compensation=False)
 
     letter = await shop.dead_letter(flow)
-    assert (letter.step, letter.error_reason) == ("extend", "DECLINED")
+    assert letter.step == "extend"
+    assert letter.error_reason == "DECLINED"
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,8 @@ async def test_write_in_a_transaction_is_not_sent(api, client, blocks):
 
     async with serve(client, action, blocks[0]) as call:
         refusal = await call("action")
-        assert (await call("compensation"), api.bookings) == ("OK", set())
+        assert await call("compensation") == "OK"
+        assert api.bookings == set()
     assert "use barrier.effect" in refusal
 
 
@@ -76,7 +77,8 @@ async def test_write_before_the_block_is_refused_and_recorded(api, client, block
 
     async with serve(client, action, lambda: blocks[1]()) as call:  # noqa: PLW0108 - the SDK must not see the barrier
         refusal = await call("action")
-        assert (await call("compensation"), api.bookings) == ("OK", set())
+        assert await call("compensation") == "OK"
+        assert api.bookings == set()
     assert "before the barrier was opened" in refusal
 
 
@@ -89,7 +91,8 @@ async def test_rejection_after_a_write_in_an_effect_is_undone(api, client, block
 
     async with serve(client, action, blocks[1]) as call:
         refusal = await call("action")
-        assert (await call("compensation"), api.bookings) == ("OK", set())
+        assert await call("compensation") == "OK"
+        assert api.bookings == set()
     assert refusal.startswith("UNKNOWN")
 
 
@@ -106,5 +109,6 @@ async def test_write_whose_lost_reply_would_leave_no_row_is_not_sent(api, client
 
     async with serve(client, action, blocks[0]) as call:
         refusal = await call("action")
-        assert (await call("compensation"), api.bookings) == ("OK", set())
+        assert await call("compensation") == "OK"
+        assert api.bookings == set()
     assert "use barrier.effect" in refusal

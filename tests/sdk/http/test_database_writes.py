@@ -209,7 +209,8 @@ def without_a_request(orm):
 async def test_sync_action(orm, engine, action, status, rows):
     async with serve(partial(action, orm)) as call:
         answer = await call("action")
-    assert (answer.split()[0], count(engine)) == (status, rows)
+    assert answer.split()[0] == status
+    assert count(engine) == rows
     assert ("had written to a database" in answer) == (status == UNKNOWN)
 
 
@@ -309,7 +310,8 @@ async def test_worker_that_a_step_started_serves_others_too(engine):
             written.set()
             assert (await answer).split()[0] == REJECTED
         await asyncio.wrap_future(pool.submit(write))
-    assert (seen, count(engine)) == (["unset"], 2)
+    assert seen == ["unset"]
+    assert count(engine) == 2
 
 
 @pytest.mark.parametrize(("starts", "status"), [("before", UNKNOWN), ("after", REJECTED), ("ignored", REJECTED)])
@@ -330,7 +332,9 @@ async def test_thread_that_outlives_the_refusal(short_wait, orm, engine, starts,
         answer = await call("action")
         go_on.set()
         await asyncio.to_thread(thread.join, 30)
-    assert (answer.split()[0], "still running" in answer, count(engine)) == (status, status == UNKNOWN, 1)
+    assert answer.split()[0] == status
+    assert ("still running" in answer) == (status == UNKNOWN)
+    assert count(engine) == 1
 
 
 async def test_idle_worker_of_a_library_leaves_a_rejection(engine):
@@ -368,7 +372,8 @@ async def test_refusal_waits_for_the_work_beside_it(is_waiting, orm, engine, in_
 
     async with serve(action) as call:
         answer = await call("action")
-    assert (answer.split()[0], count(engine)) == (status, writes)
+    assert answer.split()[0] == status
+    assert count(engine) == writes
 
 
 async def test_shared_batch_that_a_declined_step_scheduled_is_written(orm, engine):
@@ -443,7 +448,8 @@ async def test_refusal_waits_for_a_timer_thread(is_waiting, orm, engine):
         request()
 
     async with serve(action) as call:
-        assert ("had written to a database" in await call("action"), count(engine)) == (True, 1)
+        assert "had written to a database" in await call("action")
+        assert count(engine) == 1
 
 
 async def test_worker_task_that_a_refused_step_started_goes_on_writing(short_wait, orm, engine):
@@ -480,7 +486,8 @@ async def test_handler_may_record_a_refusal_from_another_task(orm, engine, refus
             raise
 
     async with serve(action) as call:
-        assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 1)
+        assert (await call("action")).split()[0] == REJECTED
+        assert count(engine) == 1
 
 
 async def test_handler_may_record_a_refusal_from_a_task_group(orm, engine):
@@ -493,7 +500,8 @@ async def test_handler_may_record_a_refusal_from_a_task_group(orm, engine):
             raise
 
     async with serve(action) as call:
-        assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 1)
+        assert (await call("action")).split()[0] == REJECTED
+        assert count(engine) == 1
 
 
 async def test_thread_keeps_a_run_method_for_other_wrappers(engine):
@@ -508,7 +516,8 @@ async def test_thread_keeps_a_run_method_for_other_wrappers(engine):
         request()
 
     async with serve(action) as call:
-        assert ((await call("action")).split()[0], ran) == (REJECTED, ["once", True])
+        assert (await call("action")).split()[0] == REJECTED
+        assert ran == ["once", True]
 
 
 async def test_refused_read_rolls_the_barrier_transaction_back(orm, engine):
@@ -518,7 +527,8 @@ async def test_refused_read_rolls_the_barrier_transaction_back(orm, engine):
             request(read_only=True)
 
     async with serve(action) as call:
-        assert ((await call("action")).split()[0], count(engine)) == (REJECTED, 0)
+        assert (await call("action")).split()[0] == REJECTED
+        assert count(engine) == 0
 
 
 async def test_open_write_beside_the_request_of_a_barrier_effect(short_wait, orm, engine):
@@ -540,7 +550,8 @@ async def test_open_write_beside_the_request_of_a_barrier_effect(short_wait, orm
         async with serve(action) as call:
             answer = await call("action")
             go_on.set()
-    assert (answer.split()[0], count(engine)) == (UNKNOWN, 1)
+    assert answer.split()[0] == UNKNOWN
+    assert count(engine) == 1
 
 
 @pytest.mark.parametrize(("options", "status"), [({"isolation_level": "AUTOCOMMIT"}, UNKNOWN), ({}, REJECTED)])
@@ -554,7 +565,8 @@ async def test_async_engine_without_a_commit(engine, options, status):
     async with serve(action) as call:
         answer = await call("action")
     await other.dispose()
-    assert (answer.split()[0], count(engine)) == (status, status == UNKNOWN)
+    assert answer.split()[0] == status
+    assert count(engine) == (status == UNKNOWN)
 
 
 @pytest.mark.parametrize("writes", [True, False])
@@ -620,7 +632,8 @@ async def test_savepoint_decides_about_its_writes(engine, keeps, status):
         request()
 
     async with serve(action) as call:
-        assert ((await call("action")).split()[0], count(engine)) == (status, keeps)
+        assert (await call("action")).split()[0] == status
+        assert count(engine) == keeps
 
 
 async def test_cancelled_statement_may_have_committed(engine):
@@ -640,7 +653,8 @@ async def test_cancelled_statement_may_have_committed(engine):
     async with serve(action) as call:
         answer = await call("action")
     other.dispose()
-    assert (answer.split()[0], count(engine)) == (UNKNOWN, 1)
+    assert answer.split()[0] == UNKNOWN
+    assert count(engine) == 1
 
 
 async def test_commit_statement_is_a_commit(engine):
@@ -651,7 +665,8 @@ async def test_commit_statement_is_a_commit(engine):
         request()
 
     async with serve(action) as call:
-        assert ((await call("action")).split()[0], count(engine)) == (UNKNOWN, 1)
+        assert (await call("action")).split()[0] == UNKNOWN
+        assert count(engine) == 1
 
 
 @pytest.mark.parametrize("sql", [b'DELETE FROM "notes"', SQL("DELETE FROM {}").format(Identifier("notes"))])
@@ -740,7 +755,8 @@ def test_effect_of_a_client_is_undone(is_waiting, engine, writes, error, is_besi
             return await rehearsal.settled("s")
 
     ended = run(main)
-    assert (ended.state, count(engine)) == (ended.STATE_COMPENSATED, 0)
+    assert ended.state == ended.STATE_COMPENSATED
+    assert count(engine) == 0
 
 
 def test_default_executor_of_a_virtual_loop_is_followed(engine):

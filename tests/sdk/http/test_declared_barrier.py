@@ -45,7 +45,8 @@ async def test_write_is_refused_or_undone(api, client, sessions, guarded, sent):
     api.script += [after_work(reset)]
     async with serve(Service("guarded.Charges", barrier=sessions), client, sessions, guarded=guarded) as call:
         status = await call("action")
-        assert (await call("compensation"), api.bookings) == ("OK", set())
+        assert await call("compensation") == "OK"
+        assert api.bookings == set()
     assert [each.method for each in api.seen] == sent
     assert guarded or "guarded.Charges declares with barrier= would have no record of it: use barrier.effect" in status
 

@@ -47,7 +47,10 @@ def declined_after_a_pending_row(engine, *, is_pivot=False, **options):
 
 def test_action_that_wrote_is_sent_once_keeps_its_reason_and_is_compensated(engine):
     end, seen = declined_after_a_pending_row(engine)
-    assert (end.state, end.failure.reason, seen, count(engine)) == (end.STATE_COMPENSATED, "DECLINED", ["/charges"], 0)
+    assert end.state == end.STATE_COMPENSATED
+    assert end.failure.reason == "DECLINED"
+    assert seen == ["/charges"]
+    assert count(engine) == 0
 
 
 def test_pivot_that_wrote_stays_unknown(engine):
@@ -58,4 +61,6 @@ def test_pivot_that_wrote_stays_unknown(engine):
 
 def test_write_of_a_service_that_ignores_writes_stays(engine):
     end, seen = declined_after_a_pending_row(engine, ignore_database_writes=True)
-    assert (end.failure.reason, seen, count(engine)) == ("DECLINED", ["/charges"], 1)
+    assert end.failure.reason == "DECLINED"
+    assert seen == ["/charges"]
+    assert count(engine) == 1

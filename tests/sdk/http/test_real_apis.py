@@ -125,13 +125,15 @@ def test_retry_after_sets_the_delay(status, asked, retry, waits_s):
 @pytest.mark.virtual_time
 def test_requested_delay_uses_the_budget_of_an_unknown_outcome():
     request, times_s = mocked((503, {"Retry-After": "60"}))
-    assert (rehearse("step", request), len(times_s)) == ("OUTCOME_UNKNOWN", 3)  # the least that a default allows
+    assert rehearse("step", request) == "OUTCOME_UNKNOWN"
+    assert len(times_s) == 3  # the least that a default allows
 
 
 def test_retry_after_survives_an_earlier_write(call, api):
     api.script += [reply(200), reply(429, Retry_After="60")]
     outcome = call.several(None, ("POST", "/", {}), ("POST", "/", {"name": "second"}))[-1]
-    assert (type(outcome), outcome.retry_after) == (UNKNOWN, MINUTE)
+    assert type(outcome) is UNKNOWN
+    assert outcome.retry_after == MINUTE
 
 
 @pytest.mark.parametrize("key", ["", "secret-key\n"], ids=["empty", "newline"])
@@ -148,7 +150,8 @@ def test_invalid_header_is_a_wiring_fault(call, api, key):
 )
 def test_request_that_cannot_be_built_rolls_a_pivot_back(options):
     request, times_s = mocked((200, {}), **options)
-    assert (rehearse("pivot", request, retry=Retry(maximum_refusal_count=1)), times_s) == ("UNIMPLEMENTED", [])
+    assert rehearse("pivot", request, retry=Retry(maximum_refusal_count=1)) == "UNIMPLEMENTED"
+    assert times_s == []
 
 
 @pytest.mark.parametrize(
@@ -200,7 +203,8 @@ async def test_rate_limit_of_a_token_endpoint_sets_the_delay(api):
     async with oauth(AsyncOAuth2Client, api) as client:
         with step_context(a_step()), pytest.raises(TryLater) as raised:
             await send(client, "POST", "/bookings")
-    assert (raised.value.retry_after, len(api.seen)) == (timedelta(seconds=20), 1)
+    assert raised.value.retry_after == timedelta(seconds=20)
+    assert len(api.seen) == 1
 
 
 async def test_async_authlib_client_keeps_its_renewed_token(api):

@@ -55,7 +55,8 @@ def test_listed_status_is_a_rejection_whatever_the_body(call, api, behavior):
     api.script += [behavior, behavior]
     for rejected in (SOLD_OUT, lambda response: response.status_code == 422 and "SOLD_OUT"):
         outcome = call(rejected=rejected)
-        assert (outcome.reason, outcome.sealed) == ("SOLD_OUT", False)
+        assert outcome.reason == "SOLD_OUT"
+        assert not outcome.sealed
         assert len(outcome.response.content) < 2 << 20
 
 
@@ -126,7 +127,8 @@ def test_headers(call, api):
         "1",
     ]
     assert 0 < int(first["Request-Timeout-Ms"]) < 30_000
-    assert (renamed["PayPal-Request-Id"], renamed["Request-Timeout-Ms"]) == (KEY, None)
+    assert renamed["PayPal-Request-Id"] == KEY
+    assert renamed["Request-Timeout-Ms"] is None
     assert [api.keys[0], *api.keys[2:]] == [KEY, None, None, ACTION_KEY]
 
 

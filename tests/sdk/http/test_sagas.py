@@ -82,7 +82,8 @@ def book_at(api, **options):
 )
 def test_outcome_agrees_with_the_api(api, script, then_fail, outcome, live):
     api.script += script
-    assert (rehearse(*book_at(api), then_fail=then_fail)[0], len(api.bookings)) == (outcome, live)
+    assert rehearse(*book_at(api), then_fail=then_fail)[0] == outcome
+    assert len(api.bookings) == live
 
 
 @pytest.mark.sampled(2)
@@ -92,14 +93,16 @@ def test_cancellation_that_never_arrives_needs_an_operator(api, status, reason):
     api.script += [forward, *[reply(status)] * ALWAYS]
     outcome, saga = rehearse(*book_at(api), then_fail=True)
     [letter] = saga.dead_letters
-    assert (outcome, len(api.bookings)) == ("CompensationFailed", 1)
+    assert outcome == "CompensationFailed"
+    assert len(api.bookings) == 1
     assert DeadLetter.Reason.Name(letter.reason) == f"REASON_{reason}"
     assert f"DELETE {api.url} returned {status}" in letter.last_error
 
 
 def test_sealed_rejection_settles_an_unknown_attempt(api):
     api.script += [reset, reply(422)]
-    assert (rehearse(*book_at(api, sealed={422}))[0], len(api.seen)) == ("SOLD_OUT", 2)
+    assert rehearse(*book_at(api, sealed={422}))[0] == "SOLD_OUT"
+    assert len(api.seen) == 2
 
 
 async def nothing(*_):
@@ -129,7 +132,8 @@ def test_handlers_own_refusal_after_a_write_is_compensated(refusal, reason):
         await send(client, "POST", "/do")
         raise refusal
 
-    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == (reason, "/undo")
+    assert rehearse(book, lambda _: send(client, "POST", "/undo"))[0] == reason
+    assert seen[-1] == "/undo"
 
 
 def test_handlers_own_sealed_rejection_counts_after_a_write():
@@ -154,7 +158,8 @@ def test_refusal_beside_another_write_is_compensated(order):
             finally:
                 await send(client, "POST", "/do", name="other")
 
-    assert (rehearse(book, lambda _: send(client, "POST", "/undo"))[0], seen[-1]) == ("SOLD_OUT", "/undo")
+    assert rehearse(book, lambda _: send(client, "POST", "/undo"))[0] == "SOLD_OUT"
+    assert seen[-1] == "/undo"
     assert sorted(seen) == ["/do", "/full", "/undo"]
 
 
@@ -167,7 +172,8 @@ def test_refusal_after_an_unanswered_write_is_retried():
             await send(client, "POST", "/do", name="other")
         await send(client, "POST", "/full", rejected=SOLD_OUT)
 
-    assert (rehearse(book, nothing)[0], seen.count("/full") > 1) == ("OUTCOME_UNKNOWN", True)
+    assert rehearse(book, nothing)[0] == "OUTCOME_UNKNOWN"
+    assert seen.count("/full") > 1
 
 
 @pytest.mark.slow
@@ -230,6 +236,7 @@ def test_effect(status, error, is_undone):
                     await saga.commit()
             ended = await rehearsal.settled("s")
             assert ended.state == (ended.STATE_COMPENSATED if error else ended.STATE_COMMITTED)
-            assert (keys, bool(undone)) == ([effect.key_uuid], is_undone)
+            assert keys == [effect.key_uuid]
+            assert bool(undone) == is_undone
 
     run(main)

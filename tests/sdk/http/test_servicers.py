@@ -76,4 +76,5 @@ async def test_write_is_not_sent_if_the_compensation_needs_a_barrier_row(engine)
                 return GiveBackResponse()
 
     _, details = await spend(Guarded())
-    assert (sent, "use barrier.effect" in details) == ([], True)
+    assert sent == []
+    assert "use barrier.effect" in details

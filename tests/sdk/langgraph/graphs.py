@@ -23,5 +23,6 @@ async def crash(run, event):
 
 
 def assert_rolled_back_before_the_cup(shop, run, reason):
-    assert (run.status, shop.log) == ("compensated", ["tea", "undo tea"])
+    assert run.status == "compensated"
+    assert shop.log == ["tea", "undo tea"]
     assert reason in str(run.error)

@@ -66,7 +66,9 @@ async def test_refusal_that_a_restarted_node_does_not_ask_for_rolls_back(shop, n
 
     await shop.start(graph := shop.chain(asks_once, buys("tea")))
     run = await shop.run(graph, Command(resume=False))
-    assert (run.status, "n0 restarted and did not ask again" in str(run.error), shop.log) == ("compensated", True, [])
+    assert run.status == "compensated"
+    assert "n0 restarted and did not ask again" in str(run.error)
+    assert shop.log == []
 
 
 async def test_retried_node_gets_the_answer_as_it_was_given(shop):
@@ -80,7 +82,8 @@ async def test_retried_node_gets_the_answer_as_it_was_given(shop):
 
     retry = RetryPolicy(initial_interval=0.01, jitter=False)
     await shop.start(graph := shop.chain(flaky, node_options={"retry_policy": retry}))
-    assert ((await shop.run(graph, Command(resume=["cup", "tea"]))).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, Command(resume=["cup", "tea"]))).status == "committed"
+    assert shop.log == ["tea"]
 
 
 class NonceCipher:
@@ -111,8 +114,10 @@ async def test_answers_follow_their_questions_when_the_order_changes(shop):
                 await buy(item)
 
     await shop.start(graph := shop.chain(basket))
-    assert (questions(await shop.run(graph, YES)), shop.log) == (["car"], [])
-    assert ((await shop.run(graph, Command(resume=False))).status, shop.log) == ("committed", ["tea"])
+    assert questions(await shop.run(graph, YES)) == ["car"]
+    assert shop.log == []
+    assert (await shop.run(graph, Command(resume=False))).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_changed_question_is_asked_again_but_not_forever(shop):
@@ -124,7 +129,9 @@ async def test_changed_question_is_asked_again_but_not_forever(shop):
         await shop.run(graph, Command(resume={outdated.id: True}))
     assert [questions(await shop.run(graph, YES)) for _ in range(2)] == [[2], [3]]
     run = await shop.run(graph, YES)
-    assert (run.status, "another question at each restart" in str(run.error), shop.log) == ("compensated", True, [])
+    assert run.status == "compensated"
+    assert "another question at each restart" in str(run.error)
+    assert shop.log == []
 
 
 @pytest.mark.parametrize(
@@ -142,7 +149,8 @@ async def test_question_that_changes_once_commits_after_its_new_answer(shop, fir
     await shop.start(graph := shop.chain(lambda _: {"notes": [interrupt(next(versions))]}))
     assert (await shop.run(graph, Command(resume="old"))).status == "paused"
     run = await shop.run(graph, Command(resume="new"))
-    assert (run.status, run.values["notes"]) == ("committed", ["new"])
+    assert run.status == "committed"
+    assert run.values["notes"] == ["new"]
 
 
 async def test_answer_of_another_class_is_a_different_answer(shop):
@@ -197,7 +205,9 @@ async def test_update_that_a_paused_subgraph_node_would_ignore_is_refused(shop, 
         with pytest.raises(GraphRunError, match="own copy of notes"):
             await shop.run(graph, command)
     run = await shop.run(graph, Command(resume="yes", update={"messages": ["signed"]}))
-    assert (run.status, run.values["notes"], run.values["messages"][0].content) == ("committed", ["yes"], "signed")
+    assert run.status == "committed"
+    assert run.values["notes"] == ["yes"]
+    assert run.values["messages"][0].content == "signed"
 
 
 @pytest.mark.parametrize("blocking", [False, True])
@@ -225,10 +235,8 @@ async def test_tool_calls_keep_their_own_answers_in_any_order(shop, blocking):
             await pause()
         asked.clear()
         run = await shop.run(graph, Command(resume={question.id: question.value != "car"}))
-    assert (run.status, [each.content for each in run.values["messages"][1:]]) == (
-        "committed",
-        ["tea", "declined", "cup"],
-    )
+    assert run.status == "committed"
+    assert [each.content for each in run.values["messages"][1:]] == ["tea", "declined", "cup"]
 
 
 @pytest.mark.parametrize(("second", "log"), [("tea", ["tea"]), ("car", [])])
@@ -246,13 +254,15 @@ async def test_restarted_tool_call_keeps_its_answer_unless_its_arguments_change(
         await pay.ainvoke({"type": "tool_call", "name": "pay", "args": {"item": item}, "id": str(number)})
 
     await shop.start(graph := shop.chain(agent))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed" if log else "paused", log)
+    assert (await shop.run(graph, YES)).status == ("committed" if log else "paused")
+    assert shop.log == log
 
 
 async def test_parallel_calls_of_a_subgraph_with_its_own_state_roll_back(shop):
     builder = StateGraph(State).add_node("sub", shop.chain(asks, checkpointer=True))
     run = await shop.start(builder.add_conditional_edges(START, lambda _: [Send("sub", {})] * 2).compile(shop.saver))
-    assert (run.status, "checkpointer=True" in str(run.error)) == ("compensated", True)
+    assert run.status == "compensated"
+    assert "checkpointer=True" in str(run.error)
 
 
 async def test_subgraph_that_a_node_invokes_twice_needs_two_answers(shop):
@@ -274,7 +284,9 @@ async def test_plain_answer_that_a_node_gives_its_subgraph_is_not_reused(shop, c
     await shop.start(graph := shop.chain(resumes, buys("tea")))
     assert questions(await shop.run(graph, None)) == ["second"]
     run = await shop.run(graph, None)
-    assert (run.status, "would reuse" in str(run.error), shop.log) == ("compensated", True, [])
+    assert run.status == "compensated"
+    assert "would reuse" in str(run.error)
+    assert shop.log == []
 
 
 @pytest.mark.parametrize("nested", [False, True])
@@ -287,7 +299,8 @@ async def test_error_handler_asks_and_continues(shop, nested):
     graph = builder.add_node("cup", buys("cup")).add_edge(START, "tea").compile(None if nested else shop.saver)
     assert questions(await shop.start(graph := shop.chain(graph) if nested else graph)) == ["first"]
     assert questions(await shop.run(graph, YES)) == ["second"]
-    assert ((await shop.run(graph, YES)).status, shop.names("s")) == ("committed", ["cup"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.names("s") == ["cup"]
 
 
 async def test_question_of_a_nested_task_is_listed_once(shop):
@@ -323,8 +336,10 @@ async def test_question_stays_pending_when_another_is_answered(shop, where, give
     run = await shop.start(graph := builder.compile(shop.saver))
     pending = {each.value: each for each in run.interrupts}
     run = await shop.run(graph, Command(resume={pending["approve?"].id: True}))
-    assert (run.interrupts, shop.log) == ((pending["fraud?"],), [])
-    assert ((await shop.run(graph, given)).status, shop.log) == ("committed" if log else "compensated", log)
+    assert run.interrupts == (pending["fraud?"],)
+    assert shop.log == []
+    assert (await shop.run(graph, given)).status == ("committed" if log else "compensated")
+    assert shop.log == log
 
 
 async def test_handled_error_does_not_withdraw_a_pending_question(shop):

@@ -67,7 +67,8 @@ async def test_change_in_place_does_not_reach_a_stored_task_result_or_subgraph_i
 async def test_change_in_place_does_not_reach_a_stored_update(shop):
     await shop.run(graph := chain(Loose, adds_fee, saver=shop.saver), {"value": []})
     await shop.run(graph, command := Command(update={"value": ["tea"]}))
-    assert ((await shop.run(graph, YES)).values, command.update) == ({"value": ["tea", "fee"]}, {"value": ["tea"]})
+    assert (await shop.run(graph, YES)).values == {"value": ["tea", "fee"]}
+    assert command.update == {"value": ["tea"]}
 
 
 @pytest.mark.usefixtures("slow_writes")
@@ -97,7 +98,8 @@ async def test_subgraph_that_stores_its_state_on_exit_is_refused(shop):
         await chain(Loose, adds_fee).ainvoke({"value": []}, durability="exit")
 
     run = await shop.start(shop.chain(delegates))
-    assert (run.status, 'durability="exit"' in str(run.error)) == ("compensated", True)
+    assert run.status == "compensated"
+    assert 'durability="exit"' in str(run.error)
 
 
 @pytest.mark.filterwarnings("ignore:`durability` has no effect")
@@ -105,7 +107,8 @@ async def test_subgraph_without_a_checkpointer_runs_with_exit_durability(shop):
     async def delegates(_):
         await shop.chain(buys("tea"), checkpointer=False).ainvoke({}, durability="exit")
 
-    assert ((await shop.start(shop.chain(delegates))).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.start(shop.chain(delegates))).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("kind", ["graph", "entrypoint"])
@@ -117,13 +120,16 @@ async def test_failed_first_write_rolls_back_at_once(shop, monkeypatch, kind):
     monkeypatch.setattr(shop.saver, "aput", fails)
     graph = shop.chain(buys("tea")) if kind == "graph" else entrypoint(shop.saver)(buys("tea"))
     run = await asyncio.wait_for(shop.start(graph), 10)
-    assert (run.status, type(run.error), shop.log) == ("compensated", OSError, [])
+    assert run.status == "compensated"
+    assert type(run.error) is OSError
+    assert shop.log == []
 
 
 async def test_failed_write_in_a_subgraph_that_pauses_rolls_back(shop):
     inner = shop.chain(lambda _: {"notes": [object()]}, asks, subgraph=True, interrupt_after=["n0"])
     run = await shop.start(shop.chain(inner))
-    assert (run.status, type(run.error)) == ("compensated", TypeError)
+    assert run.status == "compensated"
+    assert type(run.error) is TypeError
 
 
 async def test_parallel_subgraphs_store_each_note_once(shop, monkeypatch):
@@ -135,7 +141,8 @@ async def test_parallel_subgraphs_store_each_note_once(shop, monkeypatch):
 
     monkeypatch.setattr(shop.saver, "aput_writes", counts)
     run = await shop.start(shop.parallel(*[shop.chain(lambda _: None, subgraph=True)] * 5))
-    assert (run.status, set(map(notes.count, notes))) == ("committed", {1})
+    assert run.status == "committed"
+    assert set(map(notes.count, notes)) == {1}
 
 
 async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop):
@@ -152,7 +159,8 @@ async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop)
         await saga.abort("stopped")
     await shop.start(graph, saga_id="next")
     released.set()
-    assert ((await late).status, (await shop.run(graph, YES, saga_id="next")).status) == ("compensated", "committed")
+    assert (await late).status == "compensated"
+    assert (await shop.run(graph, YES, saga_id="next")).status == "committed"
 
 
 @pytest.mark.usefixtures("slow_writes")
@@ -208,4 +216,5 @@ async def test_retry_must_not_repeat_a_change_in_place(shop, kind, repeats, stat
     }[kind]
     builder = StateGraph(Loose).add_node("n0", node, retry_policy=policy if kind == "node" else None)
     run = await shop.run(builder.add_edge(START, "n0").compile(shop.saver), {"value": []})
-    assert (run.status, "in place" in str(run.error)) == (status, repeats)
+    assert run.status == status
+    assert ("in place" in str(run.error)) == repeats

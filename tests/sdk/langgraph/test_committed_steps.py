@@ -33,7 +33,9 @@ async def acts(state):
 
 
 def assert_dropped(shop, run, step):
-    assert (run.status, str(run.error).rpartition(": ")[2], shop.effects) == ("compensated", step, {})
+    assert run.status == "compensated"
+    assert str(run.error).rpartition(": ")[2] == step
+    assert shop.effects == {}
 
 
 @pytest.mark.parametrize("goto", ["ask", Send("ask", {})], ids=["goto", "send"])
@@ -61,13 +63,15 @@ async def test_renamed_approval_does_not_commit(shop, nested, static):
         error = (await shop.run(deploy("review"), None if static else NO)).error
     except GraphRunError as refusal:
         error = refusal
-    assert ("waiting for ask" in str(error), await shop.is_open()) == (True, not nested)
+    assert "waiting for ask" in str(error)
+    assert await shop.is_open() == (not nested)
 
 
 async def test_deferred_node_is_not_taken_for_a_lost_one(shop):
     builder = StateGraph(State).add_sequence([("tea", buys("tea")), asks]).add_node("cup", buys("cup"), defer=True)
     await shop.start(graph := builder.add_edge(START, "tea").add_edge("tea", "cup").compile(shop.saver))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "cup"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 async def test_answer_that_no_interrupt_would_get_is_refused(shop):
@@ -109,7 +113,9 @@ async def test_restarted_subgraph_commits_one_choice(shop, checkpointer, restart
     if "cup" in shop.log:
         assert_dropped(shop, run, "tea")
     else:
-        assert (run.status, run.values["notes"], shop.log) == ("committed", ["tea"], ["tea"])
+        assert run.status == "committed"
+        assert run.values["notes"] == ["tea"]
+        assert shop.log == ["tea"]
 
 
 async def test_restarted_node_that_skips_its_subgraph_rolls_back(shop):
@@ -150,7 +156,8 @@ async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_nod
 
     graph = shop.chain(chooses, *[acts] * (not one_node), meets)
     runs = await asyncio.gather(*(shop.start(graph) for _ in range(2)))
-    assert ({run.status for run in runs} - {"paused"}, shop.effects) == ({"compensated"}, {})
+    assert {run.status for run in runs} - {"paused"} == {"compensated"}
+    assert shop.effects == {}
 
 
 async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop, monkeypatch):
@@ -174,7 +181,8 @@ async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop, mon
     await began.wait()
     with patch.object(GraphSaga, "finish", late_finish):
         await shop.start(graph)
-    assert ("another run has ended the graph" in str(slow.result().error), "cup" in shop.log) == (True, False)
+    assert "another run has ended the graph" in str(slow.result().error)
+    assert "cup" not in shop.log
 
 
 async def test_handled_error_keeps_the_steps_before_it(shop):
@@ -183,7 +191,8 @@ async def test_handled_error_keeps_the_steps_before_it(shop):
         await buy("cup", "sold-out")
 
     run = await shop.start(shop.chain(half, node_options={"error_handler": lambda _: None}))
-    assert (run.status, shop.names("s")) == ("committed", ["tea"])
+    assert run.status == "committed"
+    assert shop.names("s") == ["tea"]
 
 
 @pytest.mark.parametrize(
@@ -194,7 +203,9 @@ async def test_graph_that_comes_back_to_a_step_name_rolls_back(shop, where, paus
     graph = shop.chain(*nodes) if where == "root" else shop.chain(shop.chain(*nodes, checkpointer=where))
     run = await shop.start(graph)
     run = await shop.run(graph, Command(resume=True)) if pauses else run
-    assert (run.status, "already called step 'seat_1'" in str(run.error), shop.effects) == ("compensated", True, {})
+    assert run.status == "compensated"
+    assert "already called step 'seat_1'" in str(run.error)
+    assert shop.effects == {}
 
 
 @pytest.mark.parametrize("how", ["inline", "gather", "subgraph_after_a_pause", "task_after_a_pause"])
@@ -212,7 +223,9 @@ async def test_node_that_repeats_a_step_name_rolls_back(shop, how):
 
     run = await shop.start(graph := shop.chain(twice))
     run = await shop.run(graph, YES) if "pause" in how else run
-    assert (run.status, "already called step 'tea'" in str(run.error), shop.effects) == ("compensated", True, {})
+    assert run.status == "compensated"
+    assert "already called step 'tea'" in str(run.error)
+    assert shop.effects == {}
 
 
 @pytest.mark.parametrize("how", ["error_handler", "with_retry"])
@@ -226,7 +239,9 @@ async def test_code_that_has_failed_may_repeat_its_step(shop, how):
 
     node = RunnableLambda(flaky).with_retry(wait_exponential_jitter=False) if how == "with_retry" else flaky
     run = await shop.start(shop.chain(node, node_options={"error_handler": lambda _: Command(goto="n0")}))
-    assert (run.status, shop.log, errors) == ("committed", ["tea"], [])
+    assert run.status == "committed"
+    assert shop.log == ["tea"]
+    assert errors == []
 
 
 async def test_repeated_read_runs_again_unless_its_node_restarts(shop):
@@ -237,7 +252,8 @@ async def test_repeated_read_runs_again_unless_its_node_restarts(shop):
 
     await shop.start(graph := shop.chain(reads_twice, reads_twice), required_steps=["stock"])
     await shop.run(graph, YES)
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["stock"] * 4)
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["stock"] * 4
 
 
 async def test_step_that_declares_read_only_may_read_other_values_under_one_name(shop):
@@ -250,7 +266,8 @@ async def test_step_that_declares_read_only_may_read_other_values_under_one_name
         interrupt("approve?")
 
     await shop.start(graph := shop.chain(reads))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "mugs"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea", "mugs"]
 
 
 async def test_call_without_a_name_is_explained(shop):
@@ -275,7 +292,8 @@ async def test_reads_under_one_name_keep_their_results_in_any_order(shop):
         interrupt("approve?")
 
     await shop.start(graph := shop.chain(reads))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "car"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea", "car"]
 
 
 async def test_committed_saga_reports_its_state_after_a_stalled_run_has_continued(shop, monkeypatch):
@@ -294,13 +312,16 @@ async def test_committed_saga_reports_its_state_after_a_stalled_run_has_continue
     first = await shop.start(graph)
     committed.set()
     runs = [first, await stalled, await shop.run(graph, None)]
-    assert ([(run.status, run.values["notes"]) for run in runs], shop.log) == ([("committed", ["tea"])] * 3, ["tea"])
+    assert [(run.status, run.values["notes"]) for run in runs] == [("committed", ["tea"])] * 3
+    assert shop.log == ["tea"]
 
 
 async def test_parallel_tool_calls_need_their_own_names(shop):
     calls = [{"name": "order", "args": {"name": "a", "item": "tea"}, "id": key} for key in "12"]
     run = await shop.run(shop.chain(ToolNode([order])), {"messages": [AIMessage("", tool_calls=calls)]})
-    assert (run.status, "both call step 'a'" in str(run.error), shop.effects) == ("compensated", True, {})
+    assert run.status == "compensated"
+    assert "both call step 'a'" in str(run.error)
+    assert shop.effects == {}
 
 
 async def test_equal_input_is_a_repeat(shop):
@@ -316,7 +337,9 @@ async def test_no_node_starts_after_an_abort(shop):
         await current_saga().abort("fraud")
 
     run = await shop.start(shop.chain(buys("tea"), aborts, lambda _: shop.log.append("later")))
-    assert (run.status, run.error, shop.log) == ("compensated", None, ["tea", "undo tea"])
+    assert run.status == "compensated"
+    assert run.error is None
+    assert shop.log == ["tea", "undo tea"]
 
 
 @pytest.mark.parametrize("how", ["question", "sync", "retry", "breakpoint", "send", "second_order"])
@@ -350,7 +373,8 @@ async def test_subgraph_with_its_own_state_runs_each_call(shop, how):
         while run.status == "paused":
             answer = Command(resume={run.interrupts[0].id: True}) if run.interrupts else None
             run = await shop.run(graph, answer, saga_id=saga_id)
-    assert (run.status, sorted(shop.log)) == ("committed", ["cup", "tea"])
+    assert run.status == "committed"
+    assert sorted(shop.log) == ["cup", "tea"]
 
 
 async def edited_config(shop, graph, nested):
@@ -371,9 +395,11 @@ async def test_update_state_on_a_subgraph_keeps_its_approval_or_is_refused(shop,
         with pytest.raises(GraphRunError, match="waiting for ask"):
             await shop.run(graph, None)
         await graph.aupdate_state(paused, Command(update={"notes": ["note"]}, goto=plan.goto))
-    assert ((await shop.run(graph, None)).status, shop.log) == ("paused", [])
+    assert (await shop.run(graph, None)).status == "paused"
+    assert shop.log == []
     run = await shop.run(graph, YES)
-    assert (run.status, run.values["notes"]) == ("committed", ["note", "tea"])
+    assert run.status == "committed"
+    assert run.values["notes"] == ["note", "tea"]
 
 
 @pytest.mark.parametrize("nested", [False, True])
@@ -397,7 +423,8 @@ async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second
     await shop.run(graph, None)
     run = await shop.run(graph, YES)
     if second == "tea":
-        assert (run.status, shop.log) == ("committed", ["tea", "box"])
+        assert run.status == "committed"
+        assert shop.log == ["tea", "box"]
     else:
         assert_dropped(shop, run, "tea")
 
@@ -457,7 +484,9 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
     run = await shop.run(graph := shop.chain(node), given)
     run = await shop.run(graph, YES) if how == "resumed" else run
     if second == "tea":
-        assert (run.status, shop.log, errors) == ("committed", ["tea"], [])
+        assert run.status == "committed"
+        assert shop.log == ["tea"]
+        assert errors == []
     else:
         assert_dropped(shop, run, "tea")
 
@@ -470,7 +499,8 @@ async def test_node_that_handles_the_error_of_a_subgraph_keeps_its_steps(shop):
             await first.ainvoke(state)
         await second.ainvoke(state)
 
-    assert ((await shop.start(shop.chain(handles))).status, shop.log) == ("committed", ["tea", "cup"])
+    assert (await shop.start(shop.chain(handles))).status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 @pytest.mark.parametrize("loop", ["graph", "node"])
@@ -516,7 +546,8 @@ async def test_update_state_stands_in_for_the_node_of_a_send(shop):
     builder.add_conditional_edges(START, lambda _: Send("asks", {}))
     await shop.start(graph := builder.compile(shop.saver))
     await graph.aupdate_state(shop.config, {"notes": ["approved"]}, as_node="asks")
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_update_state_does_not_restart_a_subgraph_on_its_half_finished_state(shop):
@@ -554,7 +585,9 @@ async def test_restarted_node_may_change_a_rejected_request(shop, read_only):
     await shop.run(graph := shop.chain(pays), {"notes": ["visa"]}, required_steps=["pay"])
     for card in ("amex", "cash"):
         await shop.run(graph, Command(resume=True, update={"notes": [card]}))
-    assert ((await shop.run(graph, YES)).status, len(calls), shop.names("s")) == ("committed", 3, ["cash"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert len(calls) == 3
+    assert shop.names("s") == ["cash"]
 
 
 @pytest.mark.parametrize("sends", [0, 1, 2])
@@ -566,7 +599,8 @@ async def test_update_state_stands_in_for_a_node_on_each_lap(shop, sends):
     for note in ("again", "stop"):
         await graph.abulk_update_state(shop.config, [[StateUpdate({"notes": [note]}, "act")] * max(sends, 1)])
         run = await shop.run(graph, None)
-    assert (run.status, shop.log) == ("committed", [])
+    assert run.status == "committed"
+    assert shop.log == []
 
 
 @pytest.mark.parametrize("shape", ["entrypoint", "loop"])
@@ -593,4 +627,5 @@ async def test_command_that_a_waiting_task_would_ignore_is_refused(shop):
         with pytest.raises(GraphRunError, match=reason):
             await shop.run(graph, command)
     await graph.aupdate_state(shop.config, edit)
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["cup"])
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["cup"]

@@ -94,4 +94,6 @@ async def test_subgraph_asks_and_commits_with_other_callbacks_or_in_an_os_thread
     graph = shop.chain(invokes)
     assert (await shop.start(graph)).status == "paused"
     run = await shop.run(graph, YES)
-    assert (run.status, run.error, shop.log) == ("committed", None, ["tea"])
+    assert run.status == "committed"
+    assert run.error is None
+    assert shop.log == ["tea"]

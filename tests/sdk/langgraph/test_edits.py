@@ -56,7 +56,8 @@ async def test_none_returns_the_breakpoint_to_which_an_edit_has_led(shop, nested
     await graph.aupdate_state(state.tasks[0].state.config if nested else shop.config, {"notes": []}, as_node="n1")
     await refuses(shop, graph, Command(update={"notes": ["tip"]}), "may have stopped at a breakpoint")
     for log in ([], ["tea"]):
-        assert ((await shop.run(graph, None)).status, shop.log) == ("paused", log)
+        assert (await shop.run(graph, None)).status == "paused"
+        assert shop.log == log
     assert (await shop.run(graph, YES)).status == "committed"
 
 
@@ -66,7 +67,8 @@ async def test_edit_with_a_goto_to_an_unknown_node_does_not_end_the_graph(shop):
     await graph.aupdate_state(shop.config, Command(goto="pya"), as_node="asks")
     await refuses(shop, graph, None, "no node pya")
     await graph.aupdate_state(shop.config, Command(goto="pay"), as_node="asks")
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_update_that_would_be_lost_or_break_the_thread_is_refused(shop):
@@ -77,7 +79,8 @@ async def test_update_that_would_be_lost_or_break_the_thread_is_refused(shop):
     await shop.run(graph, Command(resume=True, update={"item": "cup"}))
     await refuses(shop, graph, Command(resume={first.id: True}, update={"item": "pot"}), "its update is new")
     await refuses(shop, graph, Command(resume=True, update={"item": "pot"}), "already set")
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["cup"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["cup"]
 
 
 async def test_update_is_refused_if_it_fails_the_schema_or_a_finished_node_would_overwrite_it(shop):
@@ -98,7 +101,8 @@ async def test_update_state_does_not_drop_the_update_of_a_command(shop):
     await refuses(shop, graph, None, "dropped the update of item, messages")
     await graph.aupdate_state(shop.config, {"item": "pot", "messages": [message]})
     await shop.run(graph, None)
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["pot"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["pot"]
 
 
 @pytest.mark.parametrize("how", ["edge", "goto", "question", "end"])
@@ -110,7 +114,8 @@ async def test_edit_at_a_breakpoint_lets_the_conditional_edge_choose_again(shop,
     await shop.run(graph, {"item": "car"})
     await graph.aupdate_state(shop.config, *((None, END) if how == "end" else ({"item": "tea"},)))
     if how == "edge":
-        assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
+        assert (await shop.run(graph, None)).status == "committed"
+        assert shop.log == ["tea"]
     else:
         await refuses(shop, graph, None, "waiting for asks")
 
@@ -150,6 +155,7 @@ async def test_answer_to_a_tool_may_have_an_update_that_the_tool_does_not_depend
         await refuses(shop, graph, Command(resume=True, update={"messages": [change]}), "from a Send")
     answer = Command(resume=True, update={"item": "cup", "messages": [HumanMessage("approved")]})
     if name == "pay":
-        assert ((await shop.run(graph, answer)).status, shop.log) == ("committed", ["tea"])
+        assert (await shop.run(graph, answer)).status == "committed"
+        assert shop.log == ["tea"]
     else:
         await refuses(shop, graph, answer, "from a Send")

@@ -35,16 +35,19 @@ async def run_branches(tmp_path, saver_class, config=None):
 
 async def test_embedded_coordinator_needs_no_thread_of_the_application(tmp_path):
     run, effects = await run_branches(tmp_path, AsyncSqliteSaver)
-    assert (run.status, effects) == ("committed", sorted(NAMES))
+    assert run.status == "committed"
+    assert effects == sorted(NAMES)
 
 
 async def test_deadlock_with_the_checkpointer_rolls_back_with_a_reason(tmp_path, monkeypatch):
     monkeypatch.setattr(deadlocks, "PATIENCE_S", 0.5)
     run, effects = await run_branches(tmp_path, ThreadedSaver)
-    assert (run.status, effects) == ("compensated", [])
+    assert run.status == "compensated"
+    assert effects == []
     assert "default executor" in str(run.error)
 
 
 async def test_max_concurrency_avoids_the_deadlock(tmp_path):
     run, effects = await run_branches(tmp_path, ThreadedSaver, {"max_concurrency": 3})
-    assert (run.status, effects) == ("committed", sorted(NAMES))
+    assert run.status == "committed"
+    assert effects == sorted(NAMES)

@@ -29,7 +29,9 @@ pytestmark = pytest.mark.slow
 async def test_end_of_the_graph_commits_with_its_last_steps(shop):
     last = {"pivot": lambda state: take(Item(f"ship {state['notes'][0]}")), "then": lambda _: [take(Item("mail"))]}
     run = await shop.start(shop.chain(buys("tea"), buys("cup")), required_steps=["cup"], **last)
-    assert (run.status, run.values["notes"], run.error) == ("committed", ["tea", "cup"], None)
+    assert run.status == "committed"
+    assert run.values["notes"] == ["tea", "cup"]
+    assert run.error is None
     assert shop.log == ["tea", "cup", "ship tea", "mail"]
 
 
@@ -38,7 +40,9 @@ async def test_exception_rolls_back_and_stays_out_of_the_ledger(shop):
         await current_saga().on_compensated("sorry", take, Item("sorry"))
 
     run = await shop.start(shop.chain(apologises, buys("tea"), buys("cup"), fails))
-    assert (run.status, type(run.error), run.outcome.failure.message) == ("compensated", KeyError, "KeyError")
+    assert run.status == "compensated"
+    assert type(run.error) is KeyError
+    assert run.outcome.failure.message == "KeyError"
     assert [saga async for saga in shop.client.watch("s")]
     assert shop.log == ["tea", "cup", "undo cup", "undo tea", "sorry"]
 
@@ -54,7 +58,8 @@ async def test_rollback_that_needs_an_operator(shop):
         await current_saga().call("tea", take, Item("final-sale"), undo=drop, undo_retry=Retry(maximum_refusal_count=1))
 
     run = await shop.start(shop.chain(final_sale, buys("cup", "sold-out")))
-    assert (run.status, type(run.error)) == ("compensation_failed", StepRejected)
+    assert run.status == "compensation_failed"
+    assert type(run.error) is StepRejected
 
 
 async def test_abort_from_outside_stops_the_graph(shop):
@@ -63,7 +68,9 @@ async def test_abort_from_outside_stops_the_graph(shop):
 
     for saga_id, last in (("s", buys("cup")), ("t", asks), ("u", lambda _: None)):
         run = await shop.start(shop.chain(buys("tea"), aborted, last), saga_id=saga_id)
-        assert (run.status, run.outcome.failure.message, run.error) == ("compensated", "fraud", None)
+        assert run.status == "compensated"
+        assert run.outcome.failure.message == "fraud"
+        assert run.error is None
     assert shop.effects == {}
 
 
@@ -88,7 +95,8 @@ async def test_retried_node_must_repeat_its_steps(shop, attempts, status, left):
             raise ConnectionError
 
     run = await shop.start(shop.chain(flaky, node_options=RETRY))
-    assert (run.status, shop.names("s")) == (status, left)
+    assert run.status == status
+    assert shop.names("s") == left
     assert status == "committed" or str(run.error).endswith("without them: tea")
 
 
@@ -102,7 +110,9 @@ async def test_node_that_times_out_in_a_step_gets_its_result_when_retried(shop):
 
     retry = RETRY["retry_policy"]._replace(max_attempts=100)  # A later attempt may time out too.
     run = await shop.start(shop.chain(slow, node_options={"retry_policy": retry, "timeout": 0.3}))
-    assert (run.status, shop.log, len(attempts) > 1) == ("committed", ["tea"], True)
+    assert run.status == "committed"
+    assert shop.log == ["tea"]
+    assert len(attempts) > 1
 
 
 async def test_cancelled_call_is_not_committed_beside_its_fallback(shop):
@@ -121,7 +131,8 @@ async def test_cancelled_call_is_not_committed_beside_its_fallback(shop):
     run = await shop.start(
         shop.chain(impatient, asks, node_options={"error_handler": lambda state: Command(goto="n1")})
     )
-    assert (run.status, shop.names("s")) == ("compensated", [])
+    assert run.status == "compensated"
+    assert shop.names("s") == []
 
 
 async def test_failure_of_one_branch_undoes_the_step_that_another_is_in(shop):
@@ -138,7 +149,8 @@ async def test_failure_of_one_branch_undoes_the_step_that_another_is_in(shop):
 
     shop.on_take = on_take
     run = await shop.start(shop.parallel(buys("tea"), fails_meanwhile))
-    assert (run.status, shop.log) == ("compensated", ["tea", "undo tea"])
+    assert run.status == "compensated"
+    assert shop.log == ["tea", "undo tea"]
 
 
 @pytest.mark.parametrize("nested", [False, True])
@@ -150,7 +162,8 @@ async def test_send_branches_need_their_own_names(shop, nested, items, status):
     builder = StateGraph(State).add_node("branch", shop.chain(branch, subgraph=True) if nested else branch)
     builder.add_conditional_edges(START, lambda _: [Send("branch", {"notes": [item]}) for item in items])
     run = await shop.start(builder.compile(checkpointer=shop.saver))
-    assert (run.status, shop.names("s")) == (status, [*items] if status == "committed" else [])
+    assert run.status == status
+    assert shop.names("s") == ([*items] if status == "committed" else [])
     assert status == "committed" or "parallel tasks both call step 'a'" in str(run.error)
 
 
@@ -166,7 +179,8 @@ async def test_subgraph_shares_the_saga_across_a_pause(shop, checkpointer, in_a_
     graph = shop.chain(invokes if in_a_node else inner, buys("pot"))
     assert (await shop.start(graph)).status == "paused"
     run = await shop.run(graph, Command(resume=True))
-    assert (run.status, shop.log) == ("committed", ["box"] * in_a_node + ["tea", "cup", "pot"])
+    assert run.status == "committed"
+    assert shop.log == ["box"] * in_a_node + ["tea", "cup", "pot"]
 
 
 async def test_subgraph_hands_over_to_its_parent(shop):
@@ -175,7 +189,8 @@ async def test_subgraph_hands_over_to_its_parent(shop):
         return Command(graph=Command.PARENT, goto="n1")
 
     run = await shop.start(shop.chain(shop.chain(hands_over, subgraph=True), buys("cup")))
-    assert (run.status, shop.log) == ("committed", ["tea", "cup"])
+    assert run.status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 @tool
@@ -197,14 +212,16 @@ def order_sync(name: str, item: str) -> str:
 async def test_tool_node(shop, tool_name, hides, item, required, error):
     tools = ToolNode([order, order_sync], **({"handle_tool_errors": True} if hides else {}))
     run = await shop.start(shop.chain(model(tool_name, a="tea", b=item), tools), required_steps=required)
-    assert (run.status, run.error and type(run.error)) == ("compensated" if error else "committed", error)
+    assert run.status == ("compensated" if error else "committed")
+    assert (run.error and type(run.error)) == error
     assert shop.names("s") == ([] if error else sorted({"tea", item} - {"sold-out"}))
 
 
 async def test_tool_that_asks_for_approval_beside_one_that_does_not(shop):
     graph = shop.chain(model("order", a="tea", b="ask"), ToolNode([order]))
     assert (await shop.start(graph)).status == "paused"
-    assert ((await shop.run(graph, Command(resume=True))).status, sorted(shop.log)) == ("committed", ["ask", "tea"])
+    assert (await shop.run(graph, Command(resume=True))).status == "committed"
+    assert sorted(shop.log) == ["ask", "tea"]
 
 
 @pytest.mark.parametrize("hidden_by", ["handle_tool_errors", "except", "error_handler"])
@@ -220,7 +237,9 @@ async def test_hidden_error_rolls_back(shop, hidden_by, pauses):
     if hidden_by == "error_handler":
         second, options = [buys("a", "cup")], {"error_handler": lambda state: Command(goto="n2" if pauses else ())}
     run = await shop.start(shop.chain(buys("a", "tea"), *second, *[asks] * pauses, node_options=options))
-    assert (run.status, type(run.error), shop.names("s")) == ("compensated", StepNameInUseError, [])
+    assert run.status == "compensated"
+    assert type(run.error) is StepNameInUseError
+    assert shop.names("s") == []
 
 
 @pytest.mark.parametrize(("handled", "status"), [(False, "committed"), (True, "compensated")])
@@ -239,7 +258,8 @@ async def test_hidden_outage_is_not_forgotten_by_the_next_run(shop, handled, sta
         pytest.raises(CoordinatorUnavailableError),
     ):
         await shop.run(graph, Command(resume=True))
-    assert ((await shop.run(graph, None)).status, shop.names("s")) == (status, [] if handled else ["cup", "tea"])
+    assert (await shop.run(graph, None)).status == status
+    assert shop.names("s") == ([] if handled else ["cup", "tea"])
 
 
 @pytest.mark.parametrize("where", ["node", "task", "subgraph"])
@@ -258,7 +278,8 @@ async def test_cache_skips_no_step_and_no_approval(shop, where):
     for saga_id in "st":
         assert (await shop.start(graph, saga_id=saga_id)).status == "paused"
         run = await shop.run(graph, Command(resume=True), saga_id=saga_id)
-        assert (run.status, shop.names(saga_id)) == ("committed", ["tea"])
+        assert run.status == "committed"
+        assert shop.names(saga_id) == ["tea"]
 
 
 @pytest.mark.parametrize(
@@ -279,13 +300,16 @@ async def test_route_to_an_unknown_node_rolls_back(shop, how, where):
         builder.add_sequence([("next", lambda _: None), asks]).add_edge("route", "next")
     graph = builder.compile(shop.saver) if where == "root" else shop.chain(builder.compile(where))
     run = await shop.start(graph)
-    assert (run.status, "no node review" in str(run.error), shop.effects) == ("compensated", True, {})
+    assert run.status == "compensated"
+    assert "no node review" in str(run.error)
+    assert shop.effects == {}
 
 
 async def test_goto_takes_any_collection(shop):
     builder = StateGraph(State).add_node("a", lambda _: Command(goto={"b"})).add_node("c", buys("tea"))
     builder.add_node("b", lambda _: Command(goto={"c": 1}.keys())).add_edge(START, "a")
-    assert ((await shop.start(shop.chain(builder.compile()))).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.start(shop.chain(builder.compile()))).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_node_of_another_graph_runs_a_saga(shop):
@@ -294,7 +318,8 @@ async def test_node_of_another_graph_runs_a_saga(shop):
         return {"notes": [(await shop.run(graph, given)).status for given in (state, Command(resume=True))]}
 
     result = await shop.chain(orders).ainvoke({"notes": []}, {"configurable": {"thread_id": "chat"}})
-    assert (result["notes"], shop.log) == (["paused", "committed"], ["tea"])
+    assert result["notes"] == ["paused", "committed"]
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("section", ["metadata", "configurable"])
@@ -320,7 +345,9 @@ async def test_sync_nodes_block_on_their_steps(shop):
         shop.chain(lambda _: buy("pot") and None, subgraph=True).invoke(state)
 
     run = await shop.start(shop.chain(plain, with_its_own_loop, wrong, invokes))
-    assert (run.status, run.error, shop.log) == ("committed", None, ["tea", "cup", "pot"])
+    assert run.status == "committed"
+    assert run.error is None
+    assert shop.log == ["tea", "cup", "pot"]
 
 
 async def test_recursion_limit_rolls_back(shop):
@@ -329,7 +356,9 @@ async def test_recursion_limit_rolls_back(shop):
         return Command(update={"notes": ["lap"]}, goto="n0")
 
     run = await shop.start(shop.chain(loops), config={**shop.config, "recursion_limit": 3})
-    assert (run.status, type(run.error), shop.effects) == ("compensated", GraphRecursionError, {})
+    assert run.status == "compensated"
+    assert type(run.error) is GraphRecursionError
+    assert shop.effects == {}
     assert "undo lap_1" in shop.log
 
 
@@ -351,7 +380,9 @@ async def test_node_cannot_commit_defer_or_nest_a_saga(shop):
     messages = {commits: "cannot commit", nests: "as a subgraph", defers: "cannot defer", defers_sync: "cannot defer"}
     for node, message in messages.items():
         run = await shop.start(shop.chain(buys("tea"), node), saga_id=node.__name__)
-        assert (run.status, message in str(run.error), shop.effects) == ("compensated", True, {})
+        assert run.status == "compensated"
+        assert message in str(run.error)
+        assert shop.effects == {}
 
 
 @pytest.mark.parametrize(("second", "status"), [("box", "committed"), ("bag", "compensated")])
@@ -370,7 +401,8 @@ async def test_functional_api(shop, second, status):
 
     assert (await shop.run(workflow, ["tea", "cup"])).status == "paused"
     run = await shop.run(workflow, Command(resume=True))
-    assert (run.status, shop.names("s")) == (status, ["box", "cup", "tea"] if second == "box" else [])
+    assert run.status == status
+    assert shop.names("s") == (["box", "cup", "tea"] if second == "box" else [])
 
 
 class ScriptedModel(GenericFakeChatModel):
@@ -388,5 +420,7 @@ async def test_react_agent_at_the_recursion_limit_rolls_back(shop, nested, limit
     )
     config = {**shop.config, "recursion_limit": limit}
     run = await shop.run(shop.chain(agent) if nested else agent, {"messages": ["hi"]}, config)
-    assert (run.status, shop.names("s"), "a" in shop.log) == ("committed" if left else "compensated", left, True)
+    assert run.status == ("committed" if left else "compensated")
+    assert shop.names("s") == left
+    assert "a" in shop.log
     assert left or "raise recursion_limit" in str(run.error)

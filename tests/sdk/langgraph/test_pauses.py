@@ -65,7 +65,8 @@ async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
         "tool": calls_tool,
     }[how]
     run = await shop.start(shop.chain(buys("tea"), node, buys("cup")))
-    assert (run.status, shop.log) == ("compensated", ["tea", "undo tea"])
+    assert run.status == "compensated"
+    assert shop.log == ["tea", "undo tea"]
     assert "unanswered interrupt" in str(run.error)
 
 
@@ -110,7 +111,8 @@ async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earli
     crashed.cancel()
     await asyncio.wait([crashed])
     run = await shop.run(graph, answer)
-    assert (run.status, run.values["notes"]) == ("committed", [*earlier, "tip"])
+    assert run.status == "committed"
+    assert run.values["notes"] == [*earlier, "tip"]
 
 
 async def test_repeated_start_stays_at_the_breakpoint_of_a_subgraph_that_is_looked_up(shop):
@@ -121,8 +123,10 @@ async def test_repeated_start_stays_at_the_breakpoint_of_a_subgraph_that_is_look
 
     graph = shop.chain(node)
     for _ in range(2):
-        assert ((await shop.start(graph)).status, shop.log) == ("paused", ["tea"])
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea", "cup"])
+        assert (await shop.start(graph)).status == "paused"
+        assert shop.log == ["tea"]
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 @pytest.mark.parametrize("where", ["compile", "call"])
@@ -131,8 +135,10 @@ async def test_breakpoint_after_the_last_node_pauses_before_the_pivot(shop, wher
     graph = shop.chain(buys("tea"), **options["compile"])
     given = {"pivot": lambda _: take(Item("cup")), **options["call"]}
     for _ in range(2):
-        assert ((await shop.start(graph, **given)).status, shop.log) == ("paused", ["tea"])
-    assert ((await shop.run(graph, None, **given)).status, shop.log) == ("committed", ["tea", "cup"])
+        assert (await shop.start(graph, **given)).status == "paused"
+        assert shop.log == ["tea"]
+    assert (await shop.run(graph, None, **given)).status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 @pytest.mark.parametrize("check", [fails, buys("tea")], ids=["rolled_back", "committed"])
@@ -142,7 +148,8 @@ async def test_new_saga_does_not_inherit_a_waiting_join_or_deferred_node(shop, c
     graph = builder.add_node("pay", buys("cup"), defer=defer).add_edge(sources, "pay").compile(shop.saver)
     await shop.start(graph)
     await shop.run(graph, YES)
-    assert ((await shop.start(graph, saga_id="second")).status, shop.names("second")) == ("paused", [])
+    assert (await shop.start(graph, saga_id="second")).status == "paused"
+    assert shop.names("second") == []
 
 
 @pytest.mark.parametrize("earlier", ["saga", "plain_run"])
@@ -169,7 +176,9 @@ async def test_answer_that_fails_its_schema_is_refused_and_can_be_corrected(shop
     run = await shop.run(graph, Command(resume={question.id: 3}))
     assert [each.value for each in run.interrupts] == ["approve?"]
     run = await shop.run(graph, YES)
-    assert (run.status, run.values["notes"][-2:], shop.log) == ("committed", [3, True], ["tea"])
+    assert run.status == "committed"
+    assert run.values["notes"][-2:] == [3, True]
+    assert shop.log == ["tea"]
 
 
 async def test_answer_given_twice_at_once_applies_its_update_once(shop):
@@ -192,7 +201,8 @@ async def test_refused_command_changes_nothing(shop):
         with pytest.raises(GraphRunError, match=message):
             await shop.run(graph, command)
     run = await shop.run(graph, Command(resume=3))
-    assert (run.status, run.values["notes"]) == ("committed", [3])
+    assert run.status == "committed"
+    assert run.values["notes"] == [3]
 
 
 @pytest.mark.parametrize("static", [False, True])
@@ -202,12 +212,15 @@ async def test_repeated_update_applies_once_and_passes_no_breakpoint(shop, stati
     tip, gift = (Command(update={"notes": [note]}) for note in ("tip", "gift"))
     for _ in range(2):
         run = await shop.run(graph, tip)
-        assert (run.status, run.values["notes"]) == ("paused", ["tip", *["tea"] * static])
+        assert run.status == "paused"
+        assert run.values["notes"] == ["tip", *["tea"] * static]
     await shop.run(graph, gift)
     with pytest.raises(GraphRunError, match="already got this update"):
         await shop.run(graph, tip)
     run = await shop.run(graph, None if static else YES)
-    assert (run.status, run.values["notes"].count("tip"), run.values["notes"].count("gift")) == ("committed", 1, 1)
+    assert run.status == "committed"
+    assert run.values["notes"].count("tip") == 1
+    assert run.values["notes"].count("gift") == 1
 
 
 @pytest.mark.parametrize(
@@ -225,8 +238,10 @@ async def test_answer_repeated_after_a_crash_stays_at_the_breakpoint_of_a_subgra
 
     await shop.start(graph := shop.chain(asks, hangs_at_the_breakpoint, buys("cup")))
     await crash(shop.run(graph, YES), stopped)
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("paused", ["tea"])
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea", "cup"])
+    assert (await shop.run(graph, YES)).status == "paused"
+    assert shop.log == ["tea"]
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 @pytest.mark.parametrize("checkpointer", [None, True])
@@ -246,7 +261,8 @@ async def test_start_repeated_after_a_crash_continues_a_subgraph(shop, inside, c
         await hangs_once(state)
 
     await crash(shop.start(graph := shop.chain(node)), began)
-    assert ((await shop.start(graph)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.start(graph)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.sampled(2)
@@ -283,9 +299,11 @@ async def test_repeated_resume_does_not_pass_a_pause_that_no_call_has_returned(s
     with pytest.raises(GraphRunError, match="no interrupt waits"):
         await shop.run(graph, Command(resume=False))
     run = await shop.run(graph, given)
-    assert (run.status, shop.log) == ("paused", [])
+    assert run.status == "paused"
+    assert shop.log == []
     given = Command(resume={each.id: True for each in run.interrupts}) if second == "parallel" else given
-    assert ((await shop.run(graph, given)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, given)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.sampled(2)
@@ -302,8 +320,11 @@ async def test_repeated_answer_does_not_pass_the_breakpoint_after_its_question(s
     (question,) = (await shop.start(graph := shop.chain(subgraph if asker == "subgraph" else calls))).interrupts
     for _ in range(2):
         run = await shop.run(graph, Command(resume={question.id: True}) if by_id else YES)
-        assert (run.status, run.interrupts, shop.log) == ("paused", (), [])
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea"])
+        assert run.status == "paused"
+        assert run.interrupts == ()
+        assert shop.log == []
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_new_update_does_not_pass_a_breakpoint_that_no_call_has_returned(shop):
@@ -313,8 +334,10 @@ async def test_new_update_does_not_pass_a_breakpoint_that_no_call_has_returned(s
         await shop.run(graph, None)
     with pytest.raises(GraphRunError, match="may have stopped at a breakpoint"):
         await shop.run(graph, command)
-    assert ((await shop.run(graph, None)).status, shop.log) == ("paused", [])
-    assert ((await shop.run(graph, command)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, None)).status == "paused"
+    assert shop.log == []
+    assert (await shop.run(graph, command)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("item", ["tea", "cup"])
@@ -350,7 +373,8 @@ async def test_update_is_not_lost_between_two_breakpoints_of_a_subgraph(shop):
     await shop.start(graph := shop.chain(calls))
     await shop.run(graph, Command(update={"notes": ["new"]}))
     run = await shop.run(graph, None)
-    assert (run.status, "passed other input" in str(run.error)) == ("compensated", True)
+    assert run.status == "compensated"
+    assert "passed other input" in str(run.error)
 
 
 @pytest.mark.parametrize("option", ["interrupt_before", "interrupt_after"])
@@ -366,8 +390,10 @@ async def test_answer_does_not_pass_the_breakpoint_of_a_parallel_subgraph(shop, 
 
     await shop.start(graph := shop.parallel(calls, *[asks] * (order[0] is YES)))
     for given in order[:-1]:
-        assert ((await shop.run(graph, given)).status, shop.log) == ("paused", ["tea"] * (given is None))
-    assert ((await shop.run(graph, order[-1])).status, shop.log) == ("committed", ["tea"])
+        assert (await shop.run(graph, given)).status == "paused"
+        assert shop.log == ["tea"] * (given is None)
+    assert (await shop.run(graph, order[-1])).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("given", [YES, None], ids=["answer", "none"])
@@ -389,7 +415,8 @@ async def test_question_pauses_through_a_retry_or_a_fallback(shop, how):
     fallback = subgraph.with_fallbacks([RunnableLambda(buys("cup"))])
     graph = shop.chain(subgraph.with_retry(wait_exponential_jitter=False) if how == "retry" else fallback)
     assert [each.value for each in (await shop.start(graph)).interrupts] == ["approve?"]
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("checkpointer", [None, True])
@@ -427,7 +454,8 @@ async def test_resume_replays_the_tasks_of_the_last_retry(shop):
 
     retry = RetryPolicy(initial_interval=0.01, jitter=False)
     await shop.start(graph := shop.chain(orders, node_options={"retry_policy": retry}))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["pot"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["pot"]
 
 
 @pytest.mark.parametrize("pause", ["breakpoint", "question"])
@@ -450,7 +478,8 @@ async def test_approval_of_a_retry_does_not_commit_the_choice_of_its_first_try(s
     await shop.start(graph)
     assert (await shop.run(graph, approval)).status == "paused"
     run = await shop.run(graph, approval)
-    assert (run.status, "an earlier try" in str(run.error)) == ("compensated", True)
+    assert run.status == "compensated"
+    assert "an earlier try" in str(run.error)
 
 
 async def test_subgraph_at_its_recursion_limit_is_not_taken_for_a_breakpoint(shop):

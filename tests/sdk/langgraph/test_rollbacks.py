@@ -63,9 +63,13 @@ async def test_saga_after_a_refund_charges_again(shop, ending):
     get = shop.client.get
     with patch.object(shop.client, "get", lambda saga_id: get("unknown" if ending == "forgotten" else saga_id)):
         run = await shop.run(graph, {"item": "cup"}, saga_id="t")
-    assert (run.status, run.values["notes"], shop.names("t")) == ("committed", ["paid"], ["charge", "cup"])
+    assert run.status == "committed"
+    assert run.values["notes"] == ["paid"]
+    assert shop.names("t") == ["charge", "cup"]
     late = await shop.run(graph, given)
-    assert (late.status, late.values, late.values["paid"]) == ("compensated", failed.values, True)
+    assert late.status == "compensated"
+    assert late.values == failed.values
+    assert late.values["paid"] is True
     assert failed.values in [each.values async for each in graph.aget_state_history(shop.config)]
 
 
@@ -84,7 +88,8 @@ async def test_saga_after_two_rollbacks_has_their_inputs_and_none_of_their_work(
                 patches.setattr(invocation, "restore", lambda *_: asyncio.sleep(0))
             run = await shop.run(graph, given | ({} if name == "d" else {"city": name}), saga_id=name)
     kept = ["a", "work", "b", *(["c"] if restores else []), "d", "work"]
-    assert (run.status, run.values["city"]) == ("committed", "c")
+    assert run.status == "committed"
+    assert run.values["city"] == "c"
     assert run.values["notes"] == run.values["history"] == [each.content for each in run.values["messages"]] == kept
 
 
@@ -101,7 +106,8 @@ async def test_corrected_order_does_not_get_the_cart_of_an_older_one(shop, saver
     await shop.run(graph, {"item": "tea", "cart": {"size": "small"}, "city": "sold-out"}, saga_id="b")
     await shop.run(graph, {}, saga_id="c")
     run = await shop.run(graph, {"city": "bergen"}, saga_id="d")
-    assert (run.status, shop.names("d")) == ("committed", ["bergen", "tea-small"])
+    assert run.status == "committed"
+    assert shop.names("d") == ["bergen", "tea-small"]
 
 
 @pytest.mark.parametrize("step", ["none", "read_only", "rejected", "forgotten"])
@@ -118,7 +124,9 @@ async def test_saga_that_undid_nothing_leaves_the_conversation(shop, step):
     get = shop.client.get
     with patch.object(shop.client, "get", lambda saga_id: get("unknown" if step == "forgotten" else saga_id)):
         run = await shop.run(checkout(shop.saver, pays), {"messages": ["Oslo."]}, saga_id="t")
-    assert (first.status, run.status, run.values["city"]) == ("compensated", "committed", "unknown")
+    assert first.status == "compensated"
+    assert run.status == "committed"
+    assert run.values["city"] == "unknown"
     assert [each.content for each in run.values["messages"]] == ["Tea.", "Which city?", "Oslo."]
 
 
@@ -129,7 +137,8 @@ async def test_saga_that_undid_nothing_leaves_no_join_waiting(shop, saver):
     graph = builder.compile(shop.saver if saver == "sqlite" else InMemorySaver())
     await shop.run(graph, {"item": "left"}, required_steps=["charge"])
     run = await shop.run(graph, {"item": "right"}, saga_id="t")
-    assert (run.values["notes"], shop.names("t")) == (["left"], [])
+    assert run.values["notes"] == ["left"]
+    assert shop.names("t") == []
 
 
 @pytest.mark.parametrize("branch", ["node", "send"])
@@ -143,7 +152,8 @@ async def test_edit_does_not_keep_the_work_of_a_parallel_branch(shop, branch, as
         await saga.abort()
     await graph.aupdate_state(shop.config, None if as_node == END else {"city": "Oslo"}, as_node=as_node)
     run = await shop.run(checkout(shop.saver, pays), {}, saga_id="t")
-    assert (run.values["city"], shop.names("t")) == ("Rome" if as_node == END else "Oslo", ["charge"])
+    assert run.values["city"] == ("Rome" if as_node == END else "Oslo")
+    assert shop.names("t") == ["charge"]
 
 
 async def test_entrypoint_does_not_get_the_result_of_a_refunded_run(shop):
@@ -183,8 +193,10 @@ async def test_turn_outside_run_graph_stays_without_the_undone_work(shop, saver,
     await chat.ainvoke({"messages": ["hi"]}, shop.config, durability="exit" if turn == "exit_durability" else None)
     await chat.ainvoke({"city": "Oslo"}, shop.config)
     run = await shop.run(checkout(saver, pays, ships), {"item": "cup"}, saga_id="t")
-    assert (run.status, shop.names("t")) == ("committed", ["charge", "cup"])
-    assert (run.values["cart"], run.values["city"]) == ({"size": "small", "gift": True}, "Oslo")
+    assert run.status == "committed"
+    assert shop.names("t") == ["charge", "cup"]
+    assert run.values["cart"] == {"size": "small", "gift": True}
+    assert run.values["city"] == "Oslo"
     assert [each.content for each in run.values["messages"]] == ["tea", "hi", "hello", "hello"]
 
 
@@ -202,7 +214,8 @@ async def test_corrected_order_keeps_what_a_node_wrote_before_the_first_undone_s
     graph = checkout(shop.saver, first, pays, delivers)
     for name, wish, city in [("a", "piano", "oslo"), ("b", "tea", "x"), ("c", "again", "y"), ("d", "again", "oslo")]:
         run = await shop.run(graph, {"messages": [wish], "city": city}, saga_id=name)
-    assert (run.status, shop.names("d")) == ("committed", ["charge", "look", "tea"])
+    assert run.status == "committed"
+    assert shop.names("d") == ["charge", "look", "tea"]
 
 
 @pytest.mark.parametrize("item", ["tea", "sold-out"], ids=["undone", "rejected"])
@@ -216,10 +229,8 @@ async def test_next_saga_has_no_tool_call_without_a_result(shop, item):
     graph = checkout(shop.saver, calls("pick"), picks, calls("pay"), lambda _: None, buys("charge", item), fails)
     await shop.run(graph, {"messages": ["A cup."]})
     run = await shop.run(checkout(shop.saver, ships), {}, saga_id="t")
-    assert ([each.content for each in run.values["messages"]], shop.names("t")) == (
-        ["A cup.", "pick", "picked"],
-        ["cup"],
-    )
+    assert [each.content for each in run.values["messages"]] == ["A cup.", "pick", "picked"]
+    assert shop.names("t") == ["cup"]
 
 
 async def test_undone_step_of_another_client_drops_the_work_of_all_nodes(shop):
@@ -242,7 +253,8 @@ async def test_subgraph_with_its_own_state_forgets_a_refunded_charge(shop):
     for item in ("sold-out", "gift", "cup"):
         await shop.run(graph, {"item": item}, saga_id=item)
         run = await shop.run(graph, Command(resume=True), saga_id=item)
-    assert (run.status, shop.names("cup")) == ("committed", ["charge", "cup"])
+    assert run.status == "committed"
+    assert shop.names("cup") == ["charge", "cup"]
 
 
 @pytest.mark.sampled(2)
@@ -262,7 +274,9 @@ async def test_edit_by_the_caller_is_kept(shop, when):
     await edit("after")
     await edit("as_failed_node", "n1")
     run = await shop.run(graph, {"item": "cup"}, saga_id="t")
-    assert (run.values["city"], run.values["notes"], shop.names("t")) == ("Oslo", ["pot", "paid"], ["charge", "cup"])
+    assert run.values["city"] == "Oslo"
+    assert run.values["notes"] == ["pot", "paid"]
+    assert shop.names("t") == ["charge", "cup"]
 
 
 async def test_start_after_a_rollback_is_safe_to_repeat(shop):
@@ -271,4 +285,5 @@ async def test_start_after_a_rollback_is_safe_to_repeat(shop):
     with patch.object(invocation.Invocation, "invoke", side_effect=ConnectionError), pytest.raises(ConnectionError):
         await shop.run(graph, {"item": "cup"}, saga_id="t")
     runs = await asyncio.gather(*(shop.run(graph, {"item": "cup"}, saga_id="t") for _ in range(2)))
-    assert ({run.status for run in runs}, shop.names("t")) == ({"committed"}, ["charge", "cup"])
+    assert {run.status for run in runs} == {"committed"}
+    assert shop.names("t") == ["charge", "cup"]

@@ -106,7 +106,9 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
         gate.opened.set()
         pause.opened.set()
         results = [(run.status, run.values["notes"]) for run in await asyncio.gather(first, second)]
-    assert (results, runs, shop.log) == ([("committed", ["tea"])] * 2, ["tea"], ["tea"])
+    assert results == [("committed", ["tea"])] * 2
+    assert runs == ["tea"]
+    assert shop.log == ["tea"]
 
 
 async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeypatch):
@@ -119,7 +121,8 @@ async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeyp
         gate.opened.set()
         run = await first
     assert (await shop.start(graph)).interrupts == run.interrupts
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("how", ["cancelled", "killed"])
@@ -134,7 +137,8 @@ async def test_waiting_start_takes_over_from_one_that_has_stored_no_checkpoint(s
         first.cancel()
         await asyncio.wait([first])
     waiting.opened.set()
-    assert ((await asyncio.wait_for(second, BOUND_S)).status, shop.log) == ("committed", ["tea"])
+    assert (await asyncio.wait_for(second, BOUND_S)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_slow_start_renews_its_lease_before_the_first_checkpoint(shop, monkeypatch):
@@ -154,7 +158,8 @@ async def test_slow_start_renews_its_lease_before_the_first_checkpoint(shop, mon
         with pytest.raises(WaitTimeoutError, match="still running"):
             await shop.start(graph, wait_timeout=timedelta(seconds=0.1))
     gate.opened.set()
-    assert ((await first).status, shop.log) == ("committed", ["tea"])
+    assert (await first).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_start_renews_only_the_lease_on_its_input_checkpoint_once_that_exists(shop, monkeypatch):
@@ -201,7 +206,8 @@ async def test_join_of_an_equal_start_is_not_taken_for_that_of_an_earlier_run(sh
     late = await (gate := Gate(monkeypatch, shop.client, "get")).holds(shop.start(graph))
     run = await shop.start(graph)
     gate.opened.set()
-    assert ((await late).interrupts, shop.log) == (run.interrupts, ["pot", "tea"])
+    assert (await late).interrupts == run.interrupts
+    assert shop.log == ["pot", "tea"]
 
 
 async def test_lease_of_a_start_is_not_in_the_history_of_the_thread(shop):

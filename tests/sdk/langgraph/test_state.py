@@ -61,7 +61,8 @@ async def test_nodes_and_subgraphs_get_the_store(shop):
         await buy((await runtime.store.aget(("users",), "ada")).value["drink"])
 
     graph = shop.chain(remembers, shop.chain(orders, subgraph=True), store=InMemoryStore())
-    assert ((await shop.start(graph)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.start(graph)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
@@ -76,7 +77,8 @@ async def test_state_that_a_checkpoint_converts_is_the_same_input_and_question(s
     found = ToolMessage("found", tool_call_id="1", artifact=[Document("menu"), Fields(1)])
     value = [Order(), found, AIMessage("", additional_kwargs={"parsed": Order()})]
     await shop.run(graph := chain(Loose, delegates, saver=shop.saver), {"value": value})
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_digest_tells_numbers_and_declared_classes_apart(shop):
@@ -97,7 +99,9 @@ async def test_remaining_steps_is_no_changed_input(shop, schema):
 async def test_invalid_state_is_reported_as_a_rollback(shop, source):
     graph = chain(Model, buys("tea"), lambda _: {"count": "many"}, buys("cup"), saver=shop.saver)
     run = await shop.run(graph, {"count": "many" if source == "input" else 1})
-    assert (run.status, run.values, shop.names("s")) == ("compensated", {"count": "many"}, [])
+    assert run.status == "compensated"
+    assert run.values == {"count": "many"}
+    assert shop.names("s") == []
     assert isinstance(run.error, ValidationError)
     assert (await shop.run(graph, YES)).status == "compensated"
 
@@ -107,14 +111,19 @@ async def test_conflicting_writes_are_reported_as_a_rollback(shop):
     for name in "ab":
         builder.add_node(name, lambda _: {"value": 1}).add_edge("pay", name)
     run = await shop.run(graph := builder.compile(shop.saver), {"value": 0})
-    assert (run.status, run.values, type(run.error)) == ("compensated", {"value": 0}, InvalidUpdateError)
-    assert ((await shop.run(graph, YES)).status, shop.names("s")) == ("compensated", [])
+    assert run.status == "compensated"
+    assert run.values == {"value": 0}
+    assert type(run.error) is InvalidUpdateError
+    assert (await shop.run(graph, YES)).status == "compensated"
+    assert shop.names("s") == []
 
 
 async def test_state_that_cannot_be_stored_rolls_back_at_once(shop):
     graph = chain(Loose, buys("tea"), lambda _: {"value": StringValue()}, buys("cup"), saver=shop.saver)
     run = await asyncio.wait_for(shop.run(graph, {}), 20)
-    assert (run.status, type(run.error), shop.log) == ("compensated", TypeError, ["tea", "undo tea"])
+    assert run.status == "compensated"
+    assert type(run.error) is TypeError
+    assert shop.log == ["tea", "undo tea"]
 
 
 @pytest.mark.parametrize("kind", ["node", "subgraph", "entrypoint"])
@@ -133,7 +142,8 @@ async def test_state_that_a_node_changes_in_place_does_not_reach_the_checkpoint_
     node = chain(Loose, orders) if kind == "subgraph" else orders
     graph = entrypoint(shop.saver)(orders) if kind == "entrypoint" else chain(Loose, node, saver=shop.saver)
     await shop.run(graph, {"value": ["tea"]})
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea", "fee"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea", "fee"]
 
 
 async def test_subgraph_without_a_checkpointer_runs_with_sync_durability(shop):
@@ -184,4 +194,6 @@ async def test_pivot_and_then_get_untracked_values(shop, options):
     builder.add_sequence([asks, ("reads", lambda _: {"card": "visa"}), ("ends", lambda _: {"value": 1})])
     for given in ({}, YES):
         run = await shop.run(builder.compile(shop.saver), given, pivot=pays, then=lambda s: [pays(s)], **options)
-    assert (run.status, run.values, shop.log) == ("committed", {"value": 1, "card": "visa"}, ["visa", "visa"])
+    assert run.status == "committed"
+    assert run.values == {"value": 1, "card": "visa"}
+    assert shop.log == ["visa", "visa"]

@@ -19,7 +19,8 @@ async def test_each_name_acts_once_across_a_restart(shop):
         await asks(state)
 
     await shop.start(graph := shop.chain(reserves), required_steps=NAMES)
-    assert ((await shop.run(graph, Command(resume=True))).status, shop.log) == ("committed", NAMES)
+    assert (await shop.run(graph, Command(resume=True))).status == "committed"
+    assert shop.log == NAMES
     steps = {each.step for each in (await shop.client.get("s")).intents}
     # Paused sagas have stored these names, so they must never change.
     assert {"reserve_tea_42", "x" * 64, "reserve_tea_42_0be933bb36881618"} <= steps
@@ -32,7 +33,8 @@ async def test_sync_node_names_its_steps_by_their_data(shop):
 
     run = await shop.start(shop.chain(reserves, fails))
     assert [saga async for saga in shop.client.watch("s")]  # The watch ends after the `on_compensated` step.
-    assert (type(run.error), shop.log) == (KeyError, ["tea", "undo tea", "sorry"])
+    assert type(run.error) is KeyError
+    assert shop.log == ["tea", "undo tea", "sorry"]
 
 
 async def test_name_that_is_no_text_rolls_back_even_if_the_error_is_caught(shop):
@@ -51,5 +53,6 @@ async def test_name_that_is_no_text_rolls_back_even_if_the_error_is_caught(shop)
 async def test_required_step_is_matched_exactly(shop, required, ran):
     await shop.start(graph := shop.chain(buys(ran), asks), required_steps=[required])
     run = await shop.run(graph, Command(resume=True))
-    assert (run.status, shop.log) == ("compensated", [ran, f"undo {ran}"])
+    assert run.status == "compensated"
+    assert shop.log == [ran, f"undo {ran}"]
     assert "required steps did not succeed" in str(run.error)

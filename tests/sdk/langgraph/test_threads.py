@@ -30,7 +30,9 @@ async def paused(shop):
     """A graph that has bought tea and waits for approval to buy a cup."""
     graph = shop.chain(buys("tea"), asks, buys("cup"))
     run = await shop.start(graph)
-    assert (run.status, [each.value for each in run.interrupts], run.outcome) == ("paused", ["approve?"], None)
+    assert run.status == "paused"
+    assert [each.value for each in run.interrupts] == ["approve?"]
+    assert run.outcome is None
     return graph
 
 
@@ -39,7 +41,9 @@ async def test_answer_decides_and_later_calls_only_report(shop, paused, answer, 
     assert (await shop.run(paused, None)).status == "paused"
     for given in (answer, YES, NO, None, {"notes": []}):
         run = await run_graph(shop.client, paused, given, shop.config, saga_id="s")
-        assert (run.status, run.interrupts, shop.log) == (status, (), ["tea", log])
+        assert run.status == status
+        assert run.interrupts == ()
+        assert shop.log == ["tea", log]
 
 
 async def test_saga_that_timed_out_runs_no_node(shop):
@@ -55,7 +59,8 @@ async def test_saga_that_timed_out_runs_no_node(shop):
         pytest.fail("every saga timed out before its graph paused")
     await shop.client.handle("any", saga_id).wait()
     run = await shop.run(graph, YES, saga_id=saga_id)
-    assert (run.status, run.outcome.reason) == ("compensated", "IDLE_TIMEOUT")
+    assert run.status == "compensated"
+    assert run.outcome.reason == "IDLE_TIMEOUT"
 
 
 @pytest.mark.parametrize(("second", "status"), [("tea", "committed"), ("pot", "compensated")])
@@ -78,8 +83,10 @@ async def test_static_breakpoint_pauses_and_a_repeated_start_does_not_pass_it(sh
     graph = shop.chain(buys("tea"), buys("cup"), subgraph=where == "subgraph", **({} if where == "call" else option))
     graph, options = shop.chain(graph) if where == "subgraph" else graph, option if where == "call" else {}
     for _ in range(2):
-        assert ((await shop.start(graph, **options)).status, shop.log) == ("paused", ["tea"])
-    assert ((await shop.run(graph, None)).status, shop.log) == ("committed", ["tea", "cup"])
+        assert (await shop.start(graph, **options)).status == "paused"
+        assert shop.log == ["tea"]
+    assert (await shop.run(graph, None)).status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 async def test_parallel_questions_are_answered_one_by_one(shop):
@@ -89,7 +96,8 @@ async def test_parallel_questions_are_answered_one_by_one(shop):
         await shop.run(graph, YES)
     for _ in range(2):
         assert (await shop.run(graph, Command(resume={first.id: True}))).interrupts == (second,)
-    assert ((await shop.run(graph, Command(resume={second.id: True}))).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, Command(resume={second.id: True}))).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_repeated_answer_by_id_does_not_answer_the_next_question(shop):
@@ -115,7 +123,8 @@ async def test_duplicate_starts_and_resumes_have_one_effect(shop):
     graph = shop.chain(buys("tea"), asks, buys("cup"), buys("pot"))
     assert {run.status for run in await asyncio.gather(*(shop.start(graph) for _ in range(3)))} == {"paused"}
     statuses = {run.status for run in await asyncio.gather(*(shop.run(graph, YES) for _ in range(3)))}
-    assert (statuses - {"paused"}, shop.log) == ({"committed"}, ["tea", "cup", "pot"])
+    assert statuses - {"paused"} == {"committed"}
+    assert shop.log == ["tea", "cup", "pot"]
 
 
 async def test_parallel_questions_answered_at_once_commit_with_both_updates(shop):
@@ -136,7 +145,8 @@ async def test_resume_sent_twice_at_once_passes_one_pause(shop, given):
 async def test_resume_waits_for_the_lease_of_a_killed_run(shop, paused):
     expires = time.time() + 0.3
     await Thread(shop.saver, shop.config, "s").note(lease.TURN_NOTE, "1", [1, "killed", expires - lease.LEASE_S])
-    assert ((await shop.run(paused, YES)).status, time.time() > expires) == ("committed", True)
+    assert (await shop.run(paused, YES)).status == "committed"
+    assert time.time() > expires
 
 
 @pytest.mark.parametrize("given", [{"notes": []}, None], ids=["input", "none"])
@@ -157,7 +167,8 @@ async def test_call_waits_for_a_running_start(shop, given):
     finally:
         released.set()
         runs = await asyncio.gather(first, shop.run(graph, given))
-    assert ([run.status for run in runs], len(starts)) == (["paused"] * 2, 1)
+    assert [run.status for run in runs] == ["paused"] * 2
+    assert len(starts) == 1
 
 
 async def test_ended_saga_is_reported_without_the_lease(shop, paused):
@@ -189,7 +200,8 @@ async def test_none_passes_a_breakpoint_behind_a_call_that_ran_no_node(shop, oth
     first = asyncio.create_task(shop.run(graph, other))
     await holding.wait()
     _, run = await asyncio.gather(first, shop.run(graph, None), return_exceptions=True)
-    assert (run.status, shop.log) == ("committed", ["tea", "cup"])
+    assert run.status == "committed"
+    assert shop.log == ["tea", "cup"]
 
 
 async def test_run_that_is_cancelled_as_it_claims_the_lease_releases_it(shop, paused, monkeypatch):
@@ -203,7 +215,8 @@ async def test_run_that_is_cancelled_as_it_claims_the_lease_releases_it(shop, pa
     monkeypatch.setattr(Thread, "note", cancelling_note)
     await asyncio.wait([cancelled := asyncio.create_task(shop.run(paused, YES))])
     async with asyncio.timeout(lease.LEASE_S / 2):
-        assert (cancelled.cancelled(), (await shop.run(paused, YES)).status) == (True, "committed")
+        assert cancelled.cancelled()
+        assert (await shop.run(paused, YES)).status == "committed"
 
 
 async def test_first_of_two_conflicting_answers_wins(shop):
@@ -236,10 +249,12 @@ async def test_cancelled_run_decides_nothing_and_continues(shop, given, second, 
     await began.wait()
     first.cancel()
     await asyncio.wait([first])
-    assert (first.cancelled(), await shop.is_open()) == (True, True)
+    assert first.cancelled()
+    assert await shop.is_open()
     released.set()
     run = await shop.run(graph, given)
-    assert (run.status, run.values["notes"]) == (status, ["tea"])
+    assert run.status == status
+    assert run.values["notes"] == ["tea"]
     assert shop.names("s") == (["cup", "tea"] if second == "cup" else [])
 
 
@@ -256,13 +271,15 @@ async def test_step_waits_until_its_checkpoint_is_stored(shop, monkeypatch):
 
     monkeypatch.setattr(shop.saver, "aput", slow_put)
     graph, shop.on_take = shop.chain(buys("tea"), buys("cup")), on_take
-    assert ((await shop.start(graph)).status, seen) == ("committed", [("n0",), ("n1",)])
+    assert (await shop.start(graph)).status == "committed"
+    assert seen == [("n0",), ("n1",)]
 
 
 async def test_drained_run_pauses(shop):
     control = RunControl()
     graph = shop.chain(buys("tea"), lambda _: control.request_drain(), buys("cup"))
-    assert ((await shop.start(graph, control=control)).status, shop.log) == ("paused", ["tea"])
+    assert (await shop.start(graph, control=control)).status == "paused"
+    assert shop.log == ["tea"]
     assert (await shop.run(graph, None)).status == "committed"
 
 
@@ -277,7 +294,8 @@ async def test_start_after_lost_checkpoints_must_repeat_every_step(shop, paused,
 async def test_edited_state_continues_the_saga(shop, paused):
     await paused.aupdate_state(shop.config, {"notes": ["edited"]}, as_node="n1")
     run = await shop.run(paused, None, config=(await paused.aget_state(shop.config)).config)
-    assert (run.status, run.values["notes"]) == ("committed", ["tea", "edited", "cup"])
+    assert run.status == "committed"
+    assert run.values["notes"] == ["tea", "edited", "cup"]
 
 
 async def test_time_travel_is_refused(shop, paused):
@@ -288,7 +306,8 @@ async def test_time_travel_is_refused(shop, paused):
     await paused.aupdate_state(earlier, {"notes": ["fork"]})
     with pytest.raises(GraphRunError, match="forked"):
         await shop.run(paused, None)
-    assert (await shop.is_open(), shop.log) == (True, ["tea"])
+    assert await shop.is_open()
+    assert shop.log == ["tea"]
 
 
 async def test_second_order_on_a_thread_needs_its_own_saga(shop, paused):
@@ -299,7 +318,9 @@ async def test_second_order_on_a_thread_needs_its_own_saga(shop, paused):
         await shop.run(paused, {"notes": ["second"]})
     assert (await shop.start(paused, saga_id="t")).status == "paused"
     late = await shop.run(paused, YES)
-    assert (late.status, late.values["notes"], shop.names("t")) == ("committed", ["tea", "cup"], ["tea"])
+    assert late.status == "committed"
+    assert late.values["notes"] == ["tea", "cup"]
+    assert shop.names("t") == ["tea"]
     assert (await shop.run(paused, YES, saga_id="t")).status == "committed"
     assert shop.names("s") == shop.names("t") == ["cup", "tea"]
 
@@ -310,7 +331,8 @@ async def test_resume_remembers_how_the_saga_must_end(shop):
     with pytest.raises(GraphRunError, match="pass then again"):
         await shop.run(graph, YES)
     run = await shop.run(graph, YES, then=then)
-    assert (run.status, str(run.error)) == ("compensated", "required steps did not succeed: charge")
+    assert run.status == "compensated"
+    assert str(run.error) == "required steps did not succeed: charge"
 
 
 async def test_saga_from_attach_is_refused(shop):
@@ -343,7 +365,8 @@ async def test_repeated_start_reports_a_saga_that_retention_has_purged(shop, tmp
         await shop.start(graph := shop.chain(buys("tea")))
         while not (await shop.client.get("s")).purged:
             await pause()
-        assert ((await shop.start(graph)).status, shop.log) == ("committed", ["tea"])
+        assert (await shop.start(graph)).status == "committed"
+        assert shop.log == ["tea"]
         with pytest.raises(GraphRunError, match="another thread or input"):
             await shop.run(graph, {"notes": ["other"]})
 

@@ -89,7 +89,8 @@ async def test_step_beside_a_question_in_one_node_commits(shop):
             raise question
 
     assert (await shop.start(graph := shop.chain(both))).status == "paused"
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 async def test_plain_answer_is_not_kept_for_the_next_question(shop):
@@ -130,7 +131,9 @@ async def test_failed_task_that_nobody_awaits_rolls_back(shop, forgotten, when, 
     run = await shop.start(
         shop.chain(buys("tea"), shop.chain(forgets, subgraph=True) if nested else forgets, buys("cup"))
     )
-    assert (run.status, "cup" in shop.log, shop.effects) == ("compensated", False, {})
+    assert run.status == "compensated"
+    assert "cup" not in shop.log
+    assert shop.effects == {}
     assert "@task check failed" in str(run.error)
 
 
@@ -166,7 +169,8 @@ async def test_task_that_succeeds_or_whose_error_is_handled_commits(shop, how):
 
     options = {"retry": RETRY, "handler": {"error_handler": lambda _: Command(goto="n1")}}.get(how)
     await shop.start(graph := shop.chain(sync_caller if how == "sync_except" else caller, asks, node_options=options))
-    assert ((await shop.run(graph, YES)).status, shop.log) == ("committed", ["tea"])
+    assert (await shop.run(graph, YES)).status == "committed"
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("nested", [False, True])
@@ -236,7 +240,8 @@ async def test_subgraph_that_fails_beside_a_branch_commits_after_a_retry(shop):
     builder = StateGraph(State).add_node("tea", lambda _: None).add_node(flaky)
     inner = builder.add_edge(START, "tea").add_edge(START, "flaky").compile()
     run = await shop.start(shop.chain(shop.chain(inner, checkpointer=False), buys("cup"), node_options=RETRY))
-    assert (run.status, shop.log) == ("committed", ["cup"])
+    assert run.status == "committed"
+    assert shop.log == ["cup"]
 
 
 @pytest.mark.parametrize("in_memory", [False, True])
@@ -258,7 +263,8 @@ async def test_node_renamed_behind_a_join_does_not_commit(shop, name, full, nest
     except GraphRunError as refusal:
         error = refusal
     if name == "pay":
-        assert (error, shop.log) == (None, ["tea", "cup"])
+        assert error is None
+        assert shop.log == ["tea", "cup"]
     else:
         assert "pay, which a changed" in str(error)
 
@@ -274,7 +280,8 @@ async def test_new_saga_does_not_inherit_a_join_of_a_subgraph(shop, check, sourc
 
     await shop.start(graph := shop.chain(node))
     await shop.run(graph, YES)
-    assert ((await shop.start(graph, saga_id="second")).status, shop.names("second")) == ("paused", [])
+    assert (await shop.start(graph, saga_id="second")).status == "paused"
+    assert shop.names("second") == []
 
 
 async def test_node_that_streams_its_subgraph_commits(shop):
@@ -287,7 +294,9 @@ async def test_node_that_streams_its_subgraph_commits(shop):
         return {"notes": [each async for _, each in graph.astream(state, stream_mode="custom", subgraphs=True)]}
 
     run = await shop.start(shop.chain(streams, node_options={"timeout": 60}))
-    assert (run.status, run.values["notes"], shop.log) == ("committed", ["progress"], ["tea"])
+    assert run.status == "committed"
+    assert run.values["notes"] == ["progress"]
+    assert shop.log == ["tea"]
 
 
 @pytest.mark.parametrize("sources", [["a"], ["a", "a"], ["a", "asks"]])
@@ -300,7 +309,8 @@ async def test_paused_subgraph_may_leave_joins_waiting_that_began_together(shop,
     if "asks" in sources:
         assert_rolled_back_before_the_cup(shop, run, "defer=True")
     else:
-        assert (run.status, shop.log) == ("committed", ["tea"])
+        assert run.status == "committed"
+        assert shop.log == ["tea"]
 
 
 async def test_second_error_of_a_gather_rolls_back_and_names_the_fix(shop):

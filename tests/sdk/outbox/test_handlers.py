@@ -56,7 +56,10 @@ async def test_a_handler_publishes_with_its_work(
         answer = await participant.do(barred.Step(saga_id="order-1"))
         (event,) = await publisher.received(1)
     assert answer.code is grpc.StatusCode.OK
-    assert (event.saga_id, event.step, event.key, texts([event])) == ("order-1", "do", "order-1", ["placed"])
+    assert event.saga_id == "order-1"
+    assert event.step == "do"
+    assert event.key == "order-1"
+    assert texts([event]) == ["placed"]
     assert participant.database.effects() == ["order-1"]
 
 

@@ -31,9 +31,16 @@ async def test_an_event_is_written_with_its_transaction(database: OutboxDatabase
     with database.sync_sessions() as session:
         row = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).first()
     assert row is not None
-    assert (row.event_id, row.topic, row.key, row.type_name) == (event_id, "orders", "a", "google.protobuf.StringValue")
-    assert (row.content_type, row.saga_id, row.step) == ("application/protobuf", None, None)
-    assert (row.headers, row.attempt_count, row.last_error) == ({}, 0, None)
+    assert row.event_id == event_id
+    assert row.topic == "orders"
+    assert row.key == "a"
+    assert row.type_name == "google.protobuf.StringValue"
+    assert row.content_type == "application/protobuf"
+    assert row.saga_id is None
+    assert row.step is None
+    assert row.headers == {}
+    assert row.attempt_count == 0
+    assert row.last_error is None
     assert timedelta(0) <= datetime.now(UTC) - row.create_time.replace(tzinfo=UTC) < timedelta(minutes=1)
     assert database.written() == [("a", "first"), ("a", "second")]
 

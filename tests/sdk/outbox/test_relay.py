@@ -58,8 +58,12 @@ async def test_an_event_arrives_as_it_was_published(database: OutboxDatabase) ->
     )
     async with database.relay(publisher, QUICK):
         (event,) = await publisher.received(1)
-    assert (event.event_id, event.topic, event.key) == (event_id, "orders.placed", "order-1")
-    assert (event.payload, event.content_type, event.type_name) == (b"\x00{}", "application/json", "")
+    assert event.event_id == event_id
+    assert event.topic == "orders.placed"
+    assert event.key == "order-1"
+    assert event.payload == b"\x00{}"
+    assert event.content_type == "application/json"
+    assert event.type_name == ""
     assert event.headers == {"x-tenant": "blue"}
     assert event.create_time.utcoffset() == timedelta(0)
 
@@ -104,8 +108,10 @@ async def test_failure_is_recorded_on_the_event(database: OutboxDatabase) -> Non
         await database.until(lambda: database.refusals() >= 1, what="it is refused")
     with database.sync_sessions() as session:
         first, second = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).all()
-    assert (first.attempt_count >= 1, first.last_error) == (True, "PublishError: no such topic")
-    assert (second.attempt_count, second.last_error) == (0, None)
+    assert first.attempt_count >= 1
+    assert first.last_error == "PublishError: no such topic"
+    assert second.attempt_count == 0
+    assert second.last_error is None
 
 
 class Hanging(MemoryPublisher):
@@ -211,7 +217,8 @@ async def test_broker_outage_counts_no_attempts(database: OutboxDatabase, caplog
         assert database.refusals() == 0
         publisher.faults.clear()
         await publisher.received(4)
-    assert (texts(publisher.events, "a"), texts(publisher.events, "b")) == (["a1", "a2"], ["b1", "b2"])
+    assert texts(publisher.events, "a") == ["a1", "a2"]
+    assert texts(publisher.events, "b") == ["b1", "b2"]
 
 
 @pytest.mark.slow

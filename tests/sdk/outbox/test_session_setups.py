@@ -275,7 +275,8 @@ async def test_autocommit_gets_one_warning(database, caplog):
     database.sessions.configure(bind=database.engine.execution_options(isolation_level="AUTOCOMMIT"))
     await database.publish("a", "one")
     await database.publish("a", "two")
-    assert (len(database.written()), caplog.text.count("not atomic")) == (2, 1)
+    assert len(database.written()) == 2
+    assert caplog.text.count("not atomic") == 1
 
 
 @pytest.mark.usefixtures("orders")

@@ -36,7 +36,8 @@ async def test_success_has_no_amends_trailers() -> None:
         return ReserveResponse(reservation_id=request.sku)
 
     answer = await answer_of(behaviour)
-    assert (answer.code, ReserveResponse.FromString(answer.response).reservation_id) == (grpc.StatusCode.OK, "sku-1")
+    assert answer.code == grpc.StatusCode.OK
+    assert ReserveResponse.FromString(answer.response).reservation_id == "sku-1"
     assert answer.trailers == {}
 
 
@@ -52,7 +53,8 @@ async def test_rejection_carries_its_reason() -> None:
     assert answer.code is grpc.StatusCode.OUT_OF_RANGE
     assert answer.details().message == "nö: sold out\nfor today\0"
     assert answer.details().details[0].Unpack(info)
-    assert (info.domain, info.reason) == ("inventory", "SOLD_OUT")
+    assert info.domain == "inventory"
+    assert info.reason == "SOLD_OUT"
     assert answer.trailers["shop-shelf"] == "7"
 
 
@@ -63,7 +65,8 @@ async def test_long_rejection_is_truncated() -> None:
         raise Rejected("ü" * 100_000, reason="R" * 100_000)
 
     answer = await answer_of(behaviour)
-    assert (answer.code, answer.text) == (grpc.StatusCode.FAILED_PRECONDITION, "ü" * 170)
+    assert answer.code == grpc.StatusCode.FAILED_PRECONDITION
+    assert answer.text == "ü" * 170
 
 
 async def test_try_later_reports_not_executed_and_delay() -> None:
@@ -74,7 +77,8 @@ async def test_try_later_reports_not_executed_and_delay() -> None:
 
     answer = await answer_of(behaviour)
     info = error_details_pb2.RetryInfo()
-    assert (answer.code, answer.text) == (grpc.StatusCode.UNAVAILABLE, "stocktaking")
+    assert answer.code == grpc.StatusCode.UNAVAILABLE
+    assert answer.text == "stocktaking"
     assert answer.trailers["amends-executed"] == "no"
     assert answer.details().details[0].Unpack(info)
     assert info.retry_delay.ToTimedelta() == timedelta(seconds=3)
@@ -115,7 +119,9 @@ async def test_unexpected_exception_is_logged_and_masked(caplog: pytest.LogCaptu
         answer = await answer_of(behaviour)
     place = f"{__name__}.behaviour (line {behaviour.__code__.co_firstlineno + 1})"
     text = f"the handler of {RESERVE} raised ValueError in {place}; see the participant's log"
-    assert (answer.code, answer.text, answer.trailers) == (grpc.StatusCode.UNKNOWN, text, {})
+    assert answer.code == grpc.StatusCode.UNKNOWN
+    assert answer.text == text
+    assert answer.trailers == {}
     ours = [record for record in caplog.records if record.name == "amends.participant"]
     (record,) = [record for record in ours if record.levelno >= logging.ERROR]
     assert record.exc_info is not None
@@ -139,7 +145,8 @@ async def test_wrong_return_value_is_internal_error(
         return cast("ReserveResponse", returned)
 
     answer = await answer_of(behaviour)
-    assert (answer.code, answer.text) == (grpc.StatusCode.INTERNAL, f"the handler of {RESERVE} {told}")
+    assert answer.code == grpc.StatusCode.INTERNAL
+    assert answer.text == f"the handler of {RESERVE} {told}"
     (said,) = [record.getMessage() for record in caplog.records if told in record.getMessage()]
     assert re.search(r"Inventory\.Reserve \(.+calls\.py:\d+\)", said), "it names the line to mend"
 
@@ -226,7 +233,8 @@ async def test_ordinary_call_has_no_step() -> None:
             assert (await reserve(channel, metadata)).code is grpc.StatusCode.OK
             assert (await reserve(channel, metadata, sku="no")).code is grpc.StatusCode.FAILED_PRECONDITION
             answer = await reserve(channel, metadata, sku="step")
-            assert (answer.code, "raised NotInStep" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
+            assert answer.code == grpc.StatusCode.UNKNOWN
+            assert "raised NotInStep" in answer.text
 
 
 async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> None:
@@ -243,7 +251,8 @@ async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> No
         (without_key, "idempotency-key is missing"),
     ):
         answer = await answer_of(behaviour, metadata)
-        assert (answer.code, runs) == (grpc.StatusCode.UNIMPLEMENTED, [])
+        assert answer.code == grpc.StatusCode.UNIMPLEMENTED
+        assert runs == []
         assert problem in answer.text
     assert any("incomplete or malformed" in record.getMessage() for record in caplog.records)
 
@@ -263,7 +272,8 @@ async def test_call_over_capacity_is_not_executed() -> None:
         full = await reserve(channel, as_step("order-2"))
         go_on.set()
         after = [(await first).code, (await reserve(channel, as_step("order-2"))).code]
-    assert (full.code, full.trailers["amends-executed"]) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "no")
+    assert full.code == grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert full.trailers["amends-executed"] == "no"
     assert full.trailers["amends-full"] == "capacity"
     assert after == [grpc.StatusCode.OK, grpc.StatusCode.OK]
 

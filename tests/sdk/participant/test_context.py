@@ -44,24 +44,32 @@ def test_metadata_becomes_a_step() -> None:
     """S2."""
     step = StepContext.from_metadata(COMPENSATION.items(), time_remaining=lambda: 1.5)
     assert step == StepContext.from_metadata(COMPENSATION.items())
-    assert (step.saga_id, step.step, step.ledger, step.attempt) == ("order-1", "reserve", "staging", 3)
-    assert (step.key, step.key_uuid) == (COMPENSATION["idempotency-key"], COMPENSATION["amends-key-uuid"])
-    assert (step.action_key, step.action_key_uuid) == (
-        COMPENSATION["amends-action-key"],
-        COMPENSATION["amends-action-key-uuid"],
-    )
-    assert (step.kind, step.direction) == (StepKind.COMPENSATABLE, Direction.COMPENSATION)
+    assert step.saga_id == "order-1"
+    assert step.step == "reserve"
+    assert step.ledger == "staging"
+    assert step.attempt == 3
+    assert step.key == COMPENSATION["idempotency-key"]
+    assert step.key_uuid == COMPENSATION["amends-key-uuid"]
+    assert step.action_key == COMPENSATION["amends-action-key"]
+    assert step.action_key_uuid == COMPENSATION["amends-action-key-uuid"]
+    assert step.kind == StepKind.COMPENSATABLE
+    assert step.direction == Direction.COMPENSATION
     assert step.action_target is ActionTarget.SAME
     assert step.step_time == datetime(2026, 11, 30, 10, 0, 0, 250_000, tzinfo=UTC)
-    assert (step.traceparent, step.tracestate) == (COMPENSATION["traceparent"], "vendor=1")
+    assert step.traceparent == COMPENSATION["traceparent"]
+    assert step.tracestate == "vendor=1"
     assert step.time_remaining() == 1.5
 
 
 def test_an_action_has_no_action_key() -> None:
     """S2."""
     step = StepContext.from_metadata(ACTION.items())
-    assert (step.action_key, step.action_key_uuid, step.action_target) == (None, None, None)
-    assert (step.traceparent, step.tracestate, step.time_remaining()) == (None, None, None)
+    assert step.action_key is None
+    assert step.action_key_uuid is None
+    assert step.action_target is None
+    assert step.traceparent is None
+    assert step.tracestate is None
+    assert step.time_remaining() is None
 
 
 def test_repr_omits_unrelated_metadata() -> None:

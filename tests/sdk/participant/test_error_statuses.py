@@ -41,9 +41,11 @@ def test_rejected_carries_code_and_reason(code: grpc.StatusCode) -> None:
     status = details(sent)
     info = error_details_pb2.ErrorInfo()
     assert sent.code is code
-    assert (status.code, status.message) == (code.value[0], "card declined")
+    assert status.code == code.value[0]
+    assert status.message == "card declined"
     assert status.details[0].Unpack(info)
-    assert (info.domain, info.reason) == ("payments", "CARD_DECLINED")
+    assert info.domain == "payments"
+    assert info.reason == "CARD_DECLINED"
 
 
 @pytest.mark.parametrize("code", PROVING_NOTHING, ids=_name)
@@ -87,6 +89,7 @@ def test_untyped_arguments() -> None:
     """S4: an exception works as a message; a number is not a delay."""
     caught = ValueError("no such card")
     sent = wire.rejected(Rejected(caught), participant="payments")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose
-    assert (sent.code, sent.text) == (grpc.StatusCode.FAILED_PRECONDITION, "no such card")
+    assert sent.code == grpc.StatusCode.FAILED_PRECONDITION
+    assert sent.text == "no such card"
     with pytest.raises(TypeError, match="retry_after must be a timedelta, got 5"):
         TryLater("busy", 5)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose

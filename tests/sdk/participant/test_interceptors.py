@@ -186,9 +186,11 @@ async def test_interceptor_exception_is_masked(around: bool, caplog: pytest.LogC
             answer = await reserve(channel, as_step())
         async with intercepted(Failing(lambda: Rejected("not for you"), around=around)) as channel:
             refused = await reserve(channel, as_step())
-    assert (answer.code, SECRET in answer.text) == (UNKNOWN, False)
+    assert answer.code == UNKNOWN
+    assert SECRET not in answer.text
     assert RESERVE in answer.text
-    assert (refused.code, refused.text) == (grpc.StatusCode.FAILED_PRECONDITION, "not for you")
+    assert refused.code == grpc.StatusCode.FAILED_PRECONDITION
+    assert refused.text == "not for you"
     assert any(record.exc_info and SECRET in str(record.exc_info[1]) for record in caplog.records)
 
 
@@ -203,7 +205,8 @@ async def test_cancelled_subtask_fails_the_call() -> None:
 
     async with intercepted(behaviour=behaviour) as channel:
         answer = await reserve(channel, as_step())
-    assert (answer.code, "raised CancelledError" in answer.text) == (UNKNOWN, True)
+    assert answer.code == UNKNOWN
+    assert "raised CancelledError" in answer.text
 
 
 class Talking(ServerReflectionServicer):  # type: ignore[misc] # grpcio-reflection ships no types
@@ -230,4 +233,5 @@ async def test_stream_exceptions_are_masked_and_rejections_sent() -> None:
                 _ = [answer async for answer in talk(iter((b"",)), timeout=30)]
         ends.append((caught.value.code(), caught.value.details() or ""))
     assert ends[0] == (grpc.StatusCode.FAILED_PRECONDITION, "not for you")
-    assert (ends[1][0], SECRET in ends[1][1]) == (UNKNOWN, False)
+    assert ends[1][0] == UNKNOWN
+    assert SECRET not in ends[1][1]

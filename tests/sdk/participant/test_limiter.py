@@ -41,7 +41,9 @@ def test_rate_keeps_only_the_calls_that_it_can_start_in_time(rate, accepted):
     results = burst(Limit("mail", rate=rate), 20)
     assert [error for _, error in results[:accepted]] == [None] * accepted
     for waited_s, error in results[accepted:]:
-        assert (waited_s, error.name, error.rate) == (0, "mail", rate / RATE_MARGIN)
+        assert waited_s == 0
+        assert error.name == "mail"
+        assert error.rate == rate / RATE_MARGIN
         assert error.delay_s == pytest.approx(accepted / error.rate, abs=0.01)
 
 
@@ -56,10 +58,13 @@ def test_call_without_a_deadline_waits_for_its_rate():
 @pytest.mark.parametrize("limit", [Limit("mail", concurrency=1), Limit("mail", concurrency=1, rate=100)])
 def test_full_concurrency_waits_briefly_and_states_no_rate(limit):
     _, (waited_s, error) = burst(limit, 2)
-    assert (waited_s, error.delay_s, error.rate) == (pytest.approx(MAX_WAIT_S), 0, None)
+    assert waited_s == pytest.approx(MAX_WAIT_S)
+    assert error.delay_s == 0
+    assert error.rate is None
 
 
 def test_sync_server_states_its_rate():
     _, (_, error) = burst(Limit("mail", rate=0.01), 2, threads=None)
     trailers = dict(wire.full(error.name, error.delay_s, error.rate, participant="post").trailers)
-    assert (trailers["amends-full"], float(trailers["amends-rate"])) == ("mail", 0.01 / RATE_MARGIN)
+    assert trailers["amends-full"] == "mail"
+    assert float(trailers["amends-rate"]) == 0.01 / RATE_MARGIN

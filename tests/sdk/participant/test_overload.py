@@ -239,7 +239,8 @@ async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
 
     async with serving(service, 2) as client:
         end = await client.run(saga_of(pivot=pay), Job(1), wait_timeout=timedelta(seconds=BOUND_S))
-    assert (len(runs), end.unproven) == (1, False)
+    assert len(runs) == 1
+    assert not end.unproven
     assert end.reason == "DECLINED" if declines else isinstance(end, Committed)
     assert caplog.text.count("set timeout=") == caplog.text.count("s left when the handler started") == 1
     assert "was refused" not in caplog.text
@@ -356,7 +357,9 @@ async def test_abort_withdraws_a_call_that_waits_for_its_turn(serving):
         waiting = await client.start(saga, Job(2))
         await waiting.abort()
         end = await waiting.wait()
-    assert (type(end), end.unproven, calls) == (Compensated, False, [Job(1)])
+    assert type(end) is Compensated
+    assert not end.unproven
+    assert calls == [Job(1)]
 
 
 async def test_stop_leaves_queued_calls_unsent(tmp_path):

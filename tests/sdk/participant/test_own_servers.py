@@ -181,7 +181,8 @@ def test_sync_server_masks_exceptions_of_non_steps(kind: str) -> None:
     assert ended(lambda _: refuse(), kind) == (grpc.StatusCode.OUT_OF_RANGE, "sold out")
     assert ended(lambda context: context.abort(ABORTED, "once more"), kind) == (ABORTED, "once more")
     code, text = ended(lambda _: fail(), kind)
-    assert (code, "secret" in (text or "")) == (grpc.StatusCode.UNKNOWN, False)
+    assert code == grpc.StatusCode.UNKNOWN
+    assert "secret" not in (text or "")
 
 
 async def test_sync_server_enforces_keys_and_capacity() -> None:
@@ -203,7 +204,8 @@ async def test_sync_server_enforces_keys_and_capacity() -> None:
         copy = await reserve(channel, as_step(amends_attempt="3"), timeout_s=0.2)
         assert not await asyncio.to_thread(interceptor.wait_idle, 0)
         goes_on.set()
-        assert ((await first).code, other.code) == (OK, ABORTED)
+        assert (await first).code == OK
+        assert other.code == ABORTED
         assert await asyncio.to_thread(interceptor.wait_idle, LONG_S)
     assert copy.code in {ABORTED, grpc.StatusCode.DEADLINE_EXCEEDED}
     assert ran[:2] == ["1 begins", "1 ends"]  # a call cancelled at that moment may still run afterwards
@@ -261,8 +263,10 @@ async def test_announcer_registers_servicers_or_service_names() -> None:
             async with announcer, asyncio.timeout(LONG_S):
                 await announcer.announced()
                 told = await registry.next_registered()
-            assert (told.name, list(told.services)) == ("inventory", [SERVICE])
-            assert (told.instance.address, told.instance.capacity) == ("127.0.0.1:7101", number)
+            assert told.name == "inventory"
+            assert list(told.services) == [SERVICE]
+            assert told.instance.address == "127.0.0.1:7101"
+            assert told.instance.capacity == number
             assert told.descriptors.file[-1].name == "shop/inventory/v1/inventory.proto"
             assert (await registry.next_deregistered()).instance_id == told.instance.instance_id
             with pytest.raises(NotStartedError):

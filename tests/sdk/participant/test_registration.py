@@ -43,14 +43,17 @@ async def test_registers_services_and_deregisters_on_stop() -> None:
         async with inventory(port, capacity=7) as server:
             announced = await registry.next_registered()
             instance = announced.instance
-            assert (announced.name, list(announced.services)) == ("inventory", [SERVICE])
-            assert (instance.instance_id, instance.address) == (server.instance_id, f"127.0.0.1:{server.port}")
+            assert announced.name == "inventory"
+            assert list(announced.services) == [SERVICE]
+            assert instance.instance_id == server.instance_id
+            assert instance.address == f"127.0.0.1:{server.port}"
             assert instance.capacity == 7
             names = [file.name for file in announced.descriptors.file]
             assert names[-2:] == ["amends/v1/annotations.proto", "shop/inventory/v1/inventory.proto"]
             assert registry.deregistered.empty()
         gone = await registry.next_deregistered()
-        assert (gone.name, gone.instance_id) == ("inventory", instance.instance_id)
+        assert gone.name == "inventory"
+        assert gone.instance_id == instance.instance_id
         assert instance.instance_id.endswith(".checked")
 
 

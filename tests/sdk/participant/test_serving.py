@@ -124,7 +124,8 @@ async def test_stop_turns_new_steps_away_before_the_port_closes(monkeypatch) -> 
         await stopping
 
     trailers = caught.value.trailing_metadata()
-    assert (trailers["amends-executed"], trailers["amends-full"]) == ("no", "shutdown")
+    assert trailers["amends-executed"] == "no"
+    assert trailers["amends-full"] == "shutdown"
     assert handled == ["sku-1", "no step"]
 
 
@@ -218,7 +219,8 @@ async def test_a_signal_ends_a_process_cleanly(number: signal.Signals) -> None:
             assert (await call).reservation_id == "r-1"
             assert await in_thread == ReleaseResponse()
         output, errors = await process.communicate()
-        assert (process.returncode, errors) == (0, b"")
+        assert process.returncode == 0
+        assert errors == b""
         assert b"participant inventory stopped" in output
         assert (await registry.next_deregistered()).instance_id == instance.instance_id
 

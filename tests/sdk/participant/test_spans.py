@@ -65,9 +65,11 @@ async def test_span_is_current_and_child_of_the_attempt(exported: InMemorySpanEx
     span = the_span(exported)
     assert span.context is not None
     assert span.parent is not None
-    assert (span.context.trace_id, span.parent.span_id) == (int(TRACE_ID, 16), int(ATTEMPT_ID, 16))
+    assert span.context.trace_id == int(TRACE_ID, 16)
+    assert span.parent.span_id == int(ATTEMPT_ID, 16)
     assert current == [span.context.span_id]
-    assert (span.name, span.kind) == (RESERVE, SpanKind.SERVER)
+    assert span.name == RESERVE
+    assert span.kind == SpanKind.SERVER
     assert span.attributes is not None
     assert span.attributes["amends.saga.id"] == "order-1"
     assert span.attributes["rpc.status_code"] == span.attributes["rpc.response.status_code"] == "OK"
@@ -195,4 +197,5 @@ async def test_unsampled_call_starts_a_span_only_if_the_sampler_ignores_the_pare
     await answer_of(behaviour, as_step(traceparent=f"00-{TRACE_ID}-{ATTEMPT_ID}-00"))
     assert tracer.start_span.call_count == span_count
     _, trace_id, _, flags = downstream["traceparent"].split("-")
-    assert (trace_id, int(flags) & 1) == (TRACE_ID, span_count)
+    assert trace_id == TRACE_ID
+    assert int(flags) & 1 == span_count

@@ -66,5 +66,6 @@ def test_unserializable_response_is_masked(caplog: pytest.LogCaptureFixture) -> 
     with caplog.at_level(logging.ERROR, "amends.participant"):
         verdict = answer_of(response_type(), request_type)
     assert isinstance(verdict, Refusal)
-    assert (verdict.code, "secret_number" in verdict.text) == (grpc.StatusCode.INTERNAL, False)
+    assert verdict.code == grpc.StatusCode.INTERNAL
+    assert "secret_number" not in verdict.text
     assert "secret_number" in str(caplog.records[-1].exc_info)

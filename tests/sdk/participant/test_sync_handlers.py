@@ -76,7 +76,8 @@ async def test_base_exception_in_thread_fails_only_its_call() -> None:
 
     while ends:
         answer, end = await answer_of_plain(behaviour), ends.pop()
-        assert (answer.code, f"raised {end.__name__}" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
+        assert answer.code == grpc.StatusCode.UNKNOWN
+        assert f"raised {end.__name__}" in answer.text
 
 
 async def test_sync_handler_returning_awaitable_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -89,7 +90,8 @@ async def test_sync_handler_returning_awaitable_is_reported(caplog: pytest.LogCa
         return cast("ReserveResponse", later())
 
     answer = await answer_of_plain(behaviour)
-    assert (answer.code, "raised TypeError" in answer.text) == (grpc.StatusCode.UNKNOWN, True)
+    assert answer.code == grpc.StatusCode.UNKNOWN
+    assert "raised TypeError" in answer.text
     assert "SyncInventory.Reserve (" in caplog.text
     assert "is sync but returned an awaitable" in caplog.text
 
@@ -189,7 +191,8 @@ async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
         await eventually(lambda: bool(active), what="the thread's end")
         again = await _until_it_is_taken(channel)
     assert other.text == "inventory has reached its limit for capacity"
-    assert (again.code, active) == (OK, [False, True])
+    assert again.code == OK
+    assert active == [False, True]
 
 
 async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
@@ -226,7 +229,8 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
         goes_on.set()
         assert (await first).code is OK
         assert (await reserve(channel, as_step("order-3"), sku="next")).code is OK
-        assert (never_begun.trailers["amends-executed"], never_begun.trailers["amends-full"]) == ("no", "threads")
+        assert never_begun.trailers["amends-executed"] == "no"
+        assert never_begun.trailers["amends-full"] == "threads"
     assert ran == ["first", "next"]
 
 

@@ -45,7 +45,8 @@ async def test_cancellation_propagates_after_thread_ends() -> None:
     for _ in range(2):
         running.cancel()
         await asyncio.sleep(0)
-    assert (running.done(), abandoned) == (False, [True])
+    assert not running.done()
+    assert abandoned == [True]
     goes_on.set()
     with pytest.raises(asyncio.CancelledError):
         await running

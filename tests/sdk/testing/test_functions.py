@@ -88,7 +88,8 @@ def test_loop_keeps_its_deadline_and_takes_only_earlier_signals(body, text, sign
 
     function, service = function_of(body, signals={"card": Card})
     end, rehearsal = rehearse(scenario, service)
-    assert (end.output, (rehearsal.now - START).days) == (Card(2), end_day)
+    assert end.output == Card(2)
+    assert (rehearsal.now - START).days == end_day
 
 
 @pytest.mark.parametrize("options", [{"deadline": START, "timeout": DAY}, {"deadline": START.replace(tzinfo=None)}])

@@ -104,5 +104,6 @@ def test_matrix_injects_its_fault_and_raises_no_false_alarm(limit, case, run_cou
     for name in "abc":
         ran.clear()
         result = matrix.run(f"parallel/{name}/{case}")
-        assert (result.met, result.findings) == (True, ()), result.report()
+        assert result.met, result.report()
+        assert result.findings == (), result.report()
         assert [step for _, step, _ in ran].count(name) == run_count, result.timeline

@@ -73,7 +73,8 @@ def test_a_saga_is_compensated() -> None:
         async with Rehearsal({"steps": [servicer]}) as rehearsal:
             end = await rehearsal.run(steps("a", "b", "c"), INPUT)
             assert isinstance(end, Compensated), rehearsal.timeline()
-            assert (end.failure.step, end.failure.reason) == ("c", "REFUSED")
+            assert end.failure.step == "c"
+            assert end.failure.reason == "REFUSED"
 
     run(main)
     assert servicer.done == ["a", "b", "-b", "-a"]
@@ -99,9 +100,13 @@ def test_handlers_get_what_a_coordinator_sends() -> None:
     run(main)
     assert [time_s for time_s, _ in seen] == [2.0, 2.0]
     action, _, undoing = servicer.seen
-    assert (action.key, action.attempt, action.kind) == ("s-1/a/action", 1, StepKind.COMPENSATABLE)
-    assert (undoing.key, undoing.direction) == ("s-1/a/compensation", Direction.COMPENSATION)
-    assert (undoing.action_key, undoing.action_target) == (action.key, ActionTarget.SAME)
+    assert action.key == "s-1/a/action"
+    assert action.attempt == 1
+    assert action.kind == StepKind.COMPENSATABLE
+    assert undoing.key == "s-1/a/compensation"
+    assert undoing.direction == Direction.COMPENSATION
+    assert undoing.action_key == action.key
+    assert undoing.action_target == ActionTarget.SAME
     assert undoing.action_key_uuid == action.key_uuid
     assert undoing.step_time == action.step_time == BEGIN
 
@@ -134,7 +139,8 @@ def test_sync_handlers_run_in_threads() -> None:
     class Plain(Steps):
         def Do(self, request: DoRequest, context: Context) -> DoResponse:  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride] - a plain one
             self.done.append(threading.current_thread().name)
-            assert (current_step().time_remaining(), context.time_remaining()) == (2.0, 2.0)
+            assert current_step().time_remaining() == 2.0
+            assert context.time_remaining() == 2.0
             return DoResponse(effect_id=current_step().key)
 
     servicer = Plain()

@@ -89,7 +89,9 @@ class ProxiedSystem:
         """S8: check that the ended sagas have not changed since they were verified."""
         for saga_id, saga in self._seen.items():
             now = await self.client.get(saga_id)
-            assert (now.state, now.output, now.end_time) == (saga.state, saga.output, saga.end_time), "S8"
+            assert now.state == saga.state, "S8"
+            assert now.output == saga.output, "S8"
+            assert now.end_time == saga.end_time, "S8"
 
 
 ENDED = frozenset({saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED})

@@ -53,7 +53,8 @@ async def test_old_node_finishes_waits_that_have_ignored_signals(sixth_release, 
             await handle.signal("deposit", PAID)
             await handle.signal("rest", PAID)
             failure = (await handle.wait(BOUND)).failure
-        assert (failure.step, failure.reason) == ("tip", "SIGNAL_TIMED_OUT")
+        assert failure.step == "tip"
+        assert failure.reason == "SIGNAL_TIMED_OUT"
     finally:
         await old.kill()
 

@@ -235,10 +235,12 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
     finally:
         await old.kill()
     assert isinstance(end, Compensated)
-    assert (end.reason, end.unproven) == ("OUTCOME_UNKNOWN", True)
+    assert end.reason == "OUTCOME_UNKNOWN"
+    assert end.unproven
     assert [call for saga_id, call in calls if saga_id == "step"] == ["charge", "charge", "cancel"]
     (letter,) = parked.dead_letters
-    assert (parked.state, letter.reason) == (parked.STATE_RUNNING, letter.REASON_OUTCOME_UNKNOWN)
+    assert parked.state == parked.STATE_RUNNING
+    assert letter.reason == letter.REASON_OUTCOME_UNKNOWN
     assert "DECLINED" in letter.last_error
 
 

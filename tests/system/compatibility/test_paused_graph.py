@@ -42,7 +42,8 @@ async def test_released_graph_resumes_without_repeating_a_step(recent_release, t
         repeated = await run(paused_graph.order())
         assert [each.value for each in repeated.interrupts] == ["Pay whom?"]
         resumed = await run(Command(resume="c"))
-    assert (resumed.status, paused_graph.calls) == ("committed", ["a", "b", "c"])
+    assert resumed.status == "committed"
+    assert paused_graph.calls == ["a", "b", "c"]
     assert isinstance(resumed.values["earlier"], GraphRun)
 
 
@@ -51,5 +52,7 @@ async def test_saga_after_a_released_rollback_charges_again(recent_release, tmp_
     async with stored_by(recent_release, "fail", tmp_path) as run:
         second = await run({"item": "cup"}, paused_graph.CHECKOUT, "second")
         failed = await run({"item": "sold-out"}, paused_graph.CHECKOUT)
-    assert (second.status, paused_graph.calls) == ("committed", ["sold-out", "refund sold-out", "cup"])
-    assert (failed.status, failed.values) == ("compensated", {"item": "sold-out", "paid": True})
+    assert second.status == "committed"
+    assert paused_graph.calls == ["sold-out", "refund sold-out", "cup"]
+    assert failed.status == "compensated"
+    assert failed.values == {"item": "sold-out", "paid": True}

@@ -34,8 +34,13 @@ def test_objects_that_a_release_put_in_a_task_queue_load(recent_release):
     queued = subprocess.check_output([sys.executable, "-c", PICKLE_OBJECTS], env=environment)
     event, effect, options, errors, end = pickle.loads(queued)  # noqa: S301 - this test wrote it
     assert isinstance(event, Event)
-    assert (event.topic, event.payload) == ("orders", b"paid")
-    assert (effect.action, options) == (barrier.EffectState.DONE, outbox.RelayOptions(batch_size=7))
-    assert (end.saga_id, end.unproven, end.rerun_saga_id, end.untaken_signals) == ("o-1", False, "", ())
+    assert event.topic == "orders"
+    assert event.payload == b"paid"
+    assert effect.action == barrier.EffectState.DONE
+    assert options == outbox.RelayOptions(batch_size=7)
+    assert end.saga_id == "o-1"
+    assert not end.unproven
+    assert end.rerun_saga_id == ""
+    assert end.untaken_signals == ()
     kinds = [barrier.BarrierUseError, outbox.OutboxUseError, outbox.PublishError, outbox.PublisherUnavailableError]
     assert [(type(each), str(each)) for each in errors] == [(kind, "why") for kind in kinds]

@@ -75,7 +75,8 @@ async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, 
             assert [each async for each in second.client.list(stalled_for=timedelta(milliseconds=1))] == []
             request = GetSagaStatisticsRequest(start_time=Timestamp(seconds=1), end_time=Timestamp(seconds=2))
             (row,) = (await OperatorServiceStub(second.channel).GetSagaStatistics(request)).definitions
-            assert (row.running_count, row.sleeping_count) == (1, 1)
+            assert row.running_count == 1
+            assert row.sleeping_count == 1
             page = (await browser.get("/sagas/long")).text
             assert "Sleeping in step long" in page
             assert "signal?step=long" not in page

@@ -85,7 +85,8 @@ async def test_empty_list_is_an_answer(rehearsal):
     handle = await rehearsal.client.start(branching(Reply), Order())
     await handle.signal("reply", Reply(names=[]))
     await handle.result()
-    assert (states(await handle.get())["reply"], log.done) == ("SUCCEEDED", [])
+    assert states(await handle.get())["reply"] == "SUCCEEDED"
+    assert log.done == []
 
 
 @pytest.mark.parametrize("kind", [Reply, Value])
@@ -95,7 +96,9 @@ async def test_timeout_continues_without_an_answer_or_a_failure(rehearsal, kind)
     with pytest.raises(NoStepResponseError, match="timed_out"):
         await handle.step_response("reply")
     end = await handle.wait()
-    assert (end.output, end.failed_steps, log.done) == (Answer(None), (), ["silence"])
+    assert end.output == Answer(None)
+    assert end.failed_steps == ()
+    assert log.done == ["silence"]
     assert states(await handle.get())["reply"] == "TIMED_OUT"
 
 
@@ -112,7 +115,8 @@ async def test_wait_past_the_pivot_continues_and_refuses_a_late_signal(rehearsal
     with pytest.raises(SignalNotExpectedError, match="timed out"):
         await handle.signal(review, Decision(approved=True))
     await handle.result()
-    assert (log.done, list((await handle.get()).dead_letters)) == (["slow", "remind"], [])
+    assert log.done == ["slow", "remind"]
+    assert list((await handle.get()).dead_letters) == []
 
 
 @with_workshop

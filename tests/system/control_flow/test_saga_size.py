@@ -120,7 +120,8 @@ def test_oversized_request_is_refused_before_it_is_built(built, source):
         saga.step("copy", work(Job(items=[text] * 50)))
     items = ["i" * 300_000] if source == "item" else ["i"] * 30
     end = outcome(saga, Job(items, "d" * 300_000, reply_bytes=300_000), limit=64 << 20)
-    assert (end.reason, end.failure.step.partition(".")[0]) == ("BINDING_FAILED", "copy")
+    assert end.reason == "BINDING_FAILED"
+    assert end.failure.step.partition(".")[0] == "copy"
     assert "the limit is 1048576" in end.failure.message
     assert max(built, default=0) < 1 << 20
 
@@ -167,7 +168,9 @@ def test_fan_out_of_a_large_response_is_refused_at_its_first_item():
 def test_large_responses_stop_a_fan_out_and_are_all_compensated(output, sent):
     """S4. Responses that the output collects count twice."""
     end = outcome(fan_out(output=output), job(50, reply_bytes=100_000))
-    assert (type(end), end.reason, end.unproven) == (Compensated, "BINDING_FAILED", False)
+    assert type(end) is Compensated
+    assert end.reason == "BINDING_FAILED"
+    assert not end.unproven
     assert calls == ["work"] * sent + ["undo"] * sent
 
 
@@ -211,7 +214,8 @@ def test_step_past_the_pivot_waits_for_an_operator_at_twice_the_limit():
         return await handle.get()
 
     found = rehearse(test)
-    assert (found.state, found.attention_required) == (found.STATE_RUNNING, True)
+    assert found.state == found.STATE_RUNNING
+    assert found.attention_required
     assert [each.state for each in found.intents].count(Intent.STATE_PARKED) == 3
     assert "AMENDS_SAGA_LIMIT_BYTES" in found.dead_letters[0].last_error
 
@@ -226,7 +230,9 @@ def test_client_driven_saga_refuses_a_step_and_stays_open():
         return await rehearsal.client.get("open")
 
     found = rehearse(test)
-    assert (found.state, found.step_count, calls) == (found.STATE_COMMITTED, 10, ["work"] * 10)
+    assert found.state == found.STATE_COMMITTED
+    assert found.step_count == 10
+    assert calls == ["work"] * 10
 
 
 def test_commit_finishes_after_responses_took_the_saga_past_its_limit():
@@ -237,4 +243,5 @@ def test_commit_finishes_after_responses_took_the_saga_past_its_limit():
         return await rehearsal.client.get("open")
 
     found = rehearse(test)
-    assert (found.state, calls) == (found.STATE_COMMITTED, ["work"] * 4)
+    assert found.state == found.STATE_COMMITTED
+    assert calls == ["work"] * 4

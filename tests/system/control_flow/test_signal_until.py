@@ -104,7 +104,8 @@ async def assert_ignored(rehearsal, signal=PENDING, *, is_counted=False):
     saga = await rehearsal.client.get("s")
     if is_counted and "payment" not in states(expected):
         early = saga.intents.pop()
-        assert (early.state, early.ignored_signal_count) == (early.STATE_QUEUED, 2)
+        assert early.state == early.STATE_QUEUED
+        assert early.ignored_signal_count == 2
     elif is_counted:
         payment_of(expected).ignored_signal_count += 2
     assert saga == expected
@@ -153,7 +154,8 @@ async def test_declined_after_pending_rolls_back(rehearsal):
     rolling_back = await handle.get()
     assert rolling_back.state == rolling_back.STATE_COMPENSATING
     await assert_ignored(rehearsal)
-    assert ((await handle.wait()).reason, log.undone) == ("SIGNAL_REJECTED", ["slow"])
+    assert (await handle.wait()).reason == "SIGNAL_REJECTED"
+    assert log.undone == ["slow"]
     await assert_ignored(rehearsal)
 
 
@@ -173,7 +175,8 @@ async def test_pending_does_not_extend_the_timeout(rehearsal):
     await assert_ignored(rehearsal)
     async with asyncio.timeout(15):
         end = await handle.wait()
-    assert (end.reason, end.failure.message) == ("SIGNAL_TIMED_OUT", f"{NO_MATCH}; {ignored('ten or more signals')}")
+    assert end.reason == "SIGNAL_TIMED_OUT"
+    assert end.failure.message == f"{NO_MATCH}; {ignored('ten or more signals')}"
     await assert_ignored(rehearsal)
     with pytest.raises(SignalNotExpectedError):
         await handle.signal("payment", PAID)
@@ -204,7 +207,8 @@ async def test_only_the_answer_closes_the_dead_letter_of_a_parked_wait(rehearsal
     await assert_ignored(rehearsal, is_counted=True)
     await rehearsal.client.signal("s", "payment", PAID)
     ended = await rehearsal.settled("s")
-    assert (ended.state, ended.attention_required) == (ended.STATE_COMMITTED, False)
+    assert ended.state == ended.STATE_COMMITTED
+    assert not ended.attention_required
 
 
 @pytest.mark.parametrize("options", [{}, {"on_timeout": "continue"}, {"best_effort": True}], ids=str)
@@ -245,7 +249,8 @@ async def test_timeout_of_the_saga_names_each_wait_that_ignored_a_signal(rehears
         await handle.signal(name, PENDING)
     end = await handle.wait()
     refund = "step refund ignored 2 signals that did not match until="
-    assert (end.reason, end.failure.message) == ("TIMED_OUT", f"{SAGA_TIMEOUT}; {ignored('1 signal')}; {refund}")
+    assert end.reason == "TIMED_OUT"
+    assert end.failure.message == f"{SAGA_TIMEOUT}; {ignored('1 signal')}; {refund}"
 
 
 @with_workshop

@@ -51,7 +51,8 @@ async def test_crash_neither_restarts_nor_shortens_a_sleep(rehearsal, down_s):
     if down_s is not None:
         rehearsal.kill(restart_after=down_s * SECOND)
     end = await handle.wait()
-    assert (type(end), end.failed_steps) == (Committed, ())
+    assert type(end) is Committed
+    assert end.failed_steps == ()
     assert 60 <= log.polls[0] - began_s <= max(60, 30 + (down_s or 0)) + 15
     assert states(await handle.get())["cool_off"] == "SUCCEEDED"
 
@@ -62,7 +63,8 @@ async def test_sleeping_saga_shows_its_sleep_and_is_not_stalled(rehearsal):
     await asyncio.sleep(30)
     saga = await handle.get()
     sleep = saga.intents[-1]
-    assert (sleep.sleep_duration.ToTimedelta(), sleep.next_attempt_time) == (MINUTE, saga.sleep_end_time)
+    assert sleep.sleep_duration.ToTimedelta() == MINUTE
+    assert sleep.next_attempt_time == saga.sleep_end_time
     assert saga.progress_time == sleep.create_time
     assert [each.sleep_end_time async for each in rehearsal.client.list()] == [saga.sleep_end_time]
     assert await stalled(rehearsal) == []
@@ -95,7 +97,8 @@ async def test_sleep_refuses_signals_and_an_early_one_for_a_later_step_does_not_
         await handle.signal("nap", Decision(approved=True))
     await handle.signal("decision", Decision(approved=True))
     await asyncio.sleep(20)
-    assert (states(await handle.get())["nap"], await stalled(rehearsal)) == ("WAITING", [])
+    assert states(await handle.get())["nap"] == "WAITING"
+    assert await stalled(rehearsal) == []
     await handle.result()
 
 
@@ -106,7 +109,9 @@ async def test_abort_ends_a_sleep_at_once(rehearsal):
     await handle.abort("changed my mind")
     await asyncio.sleep(5)
     saga = await handle.get()
-    assert (saga.state, states(saga)["cool_off"], log.undone) == (saga.STATE_COMPENSATED, "DROPPED", ["hold"])
+    assert saga.state == saga.STATE_COMPENSATED
+    assert states(saga)["cool_off"] == "DROPPED"
+    assert log.undone == ["hold"]
 
 
 @with_workshop
@@ -117,7 +122,8 @@ async def test_failure_in_a_parallel_branch_ends_a_sleep(rehearsal):
     saga.step("refuse", work(Job("refuse")), after=[slow])
     async with asyncio.timeout(10):
         end = await rehearsal.run(saga, Order())
-    assert (end.reason, log.undone) == ("CLOSED", ["slow"])
+    assert end.reason == "CLOSED"
+    assert log.undone == ["slow"]
 
 
 @with_workshop
@@ -128,7 +134,8 @@ async def test_sleep_past_the_pivot_does_not_use_up_the_timeout(rehearsal):
     saga.retriable("survey", work(Job("survey")))
     await rehearsal.run(saga, Order(), saga_id="s")
     ended = await rehearsal.settled("s")
-    assert (ended.state, list(ended.dead_letters)) == (ended.STATE_COMMITTED, [])
+    assert ended.state == ended.STATE_COMMITTED
+    assert list(ended.dead_letters) == []
 
 
 @pytest.mark.parametrize(("rush", "state", "took_s"), [(True, "SUCCEEDED", 60), (False, "SKIPPED", 0)])
@@ -178,7 +185,9 @@ async def test_cli_shows_a_sleep(rehearsal):
     assert timeline(sleeping, 0).lanes[-1].note.startswith("sleeps until")
     await handle.wait()
     lane = timeline(await handle.get(), 0).lanes[1]
-    assert (lane.note, lane.mark, lane.duration_us >= 60e6) == ("slept", None, True)
+    assert lane.note == "slept"
+    assert lane.mark is None
+    assert lane.duration_us >= 60e6
 
 
 class Workshop:

@@ -27,7 +27,8 @@ async def test_only_steps_whose_condition_holds_run_and_are_compensated(rehearsa
     saga.pivot("last", work(Job("refuse")))
     saga.on_compensated("apologize", echo(Order()), when=saga.input.rush)
     end = await rehearsal.run(saga, order)
-    assert (log.done, log.undone) == (expected, expected[::-1])
+    assert log.done == expected
+    assert log.undone == expected[::-1]
     found = states(await rehearsal.client.get(end.saga_id))
     assert found["rush"] == found["apologize"] == ("SUCCEEDED" if order.rush else "SKIPPED")
 
@@ -50,7 +51,8 @@ async def test_fan_out_keeps_item_order_and_its_concurrency(rehearsal):
     names = ["slow", *"aabcdefghij"]
     end = await rehearsal.run(saga, Order(names=names), saga_id="s")
     assert end.output.names == [job.name for job in end.output.jobs] == [name.upper() for name in names]
-    assert (log.peak, log.done[11]) == (3, "slow")
+    assert log.peak == 3
+    assert log.done[11] == "slow"
     assert log.keys[:12] == [f"s/first.{index}/action" for index in range(12)]
 
 
@@ -60,9 +62,11 @@ async def test_rejected_item_stops_the_fan_out_and_undoes_the_others(rehearsal):
     saga.step("before", work(Job("before")))
     saga.for_each("each", saga.input.jobs, work, concurrency=2)
     end = await rehearsal.run(saga, Order(jobs=[Job(name) for name in ("slow", "a", "b", "c", "refuse", "never")]))
-    assert (end.failure.step, end.reason) == ("each.4", "CLOSED")
+    assert end.failure.step == "each.4"
+    assert end.reason == "CLOSED"
     assert sorted(log.undone) == sorted(log.done) == ["a", "b", "before", "c", "slow"]
-    assert (log.peak, log.undone[-1]) == (2, "before")
+    assert log.peak == 2
+    assert log.undone[-1] == "before"
     assert (await rehearsal.client.get(end.saga_id)).succeeded_step_count == 1
 
 
@@ -97,7 +101,9 @@ async def test_best_effort_failure_is_visible_and_the_saga_commits(rehearsal, jo
     mails = saga.for_each("mail", saga.input.jobs, work, kind="retriable", best_effort=True)
     saga.output(Order)(jobs=mails.responses)
     end = await rehearsal.run(saga, Order(jobs=[Job(job), Job("b")]))
-    assert (end.failed_steps, end.output.jobs, log.done) == (("hint", "mail.0"), [Job("B")], ["", "b"])
+    assert end.failed_steps == ("hint", "mail.0")
+    assert end.output.jobs == [Job("B")]
+    assert log.done == ["", "b"]
     stored = await rehearsal.client.get(end.saga_id)
     assert error in stored.intents[0].last_error
     assert not stored.dead_letters

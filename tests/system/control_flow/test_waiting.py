@@ -46,13 +46,15 @@ async def test_signal_is_stored_once_and_survives_a_crash(rehearsal, delay_s, st
 async def test_rejecting_signal_compensates(rehearsal):
     handle = await rehearsal.client.start(approval, Order())
     await handle.signal(decision, NO)
-    assert ((await handle.wait()).reason, log.undone) == ("SIGNAL_REJECTED", ["slow"])
+    assert (await handle.wait()).reason == "SIGNAL_REJECTED"
+    assert log.undone == ["slow"]
 
 
 @with_workshop
 async def test_timeout_compensates_and_a_later_signal_is_refused(rehearsal):
     end = await rehearsal.run(approval, Order())
-    assert (end.reason, log.undone) == ("SIGNAL_TIMED_OUT", ["slow"])
+    assert end.reason == "SIGNAL_TIMED_OUT"
+    assert log.undone == ["slow"]
     with pytest.raises(SignalNotExpectedError, match="COMPENSATED"):
         await rehearsal.client.signal(end.saga_id, decision, YES)
 
@@ -81,7 +83,8 @@ async def test_timeout_past_the_pivot_parks_until_the_signal_arrives(rehearsal):
         await rehearsal.run(saga, Order(), saga_id="s")
     await rehearsal.client.signal("s", "delivered", YES)
     ended = await rehearsal.settled("s")
-    assert (ended.state, ended.attention_required) == (ended.STATE_COMMITTED, False)
+    assert ended.state == ended.STATE_COMMITTED
+    assert not ended.attention_required
 
 
 def polling(needed):
@@ -105,5 +108,6 @@ async def test_polling_keeps_the_last_response_and_ignores_downtime(rehearsal):
 @with_workshop
 async def test_polling_ends_at_its_timeout_and_compensates(rehearsal):
     end = await rehearsal.run(polling(99), Order())
-    assert (end.reason, log.undone) == ("POLL_TIMED_OUT", ["machine"])
+    assert end.reason == "POLL_TIMED_OUT"
+    assert log.undone == ["machine"]
     assert log.polls == pytest.approx([0, 60, 120, 150], abs=15)

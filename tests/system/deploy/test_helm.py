@@ -91,7 +91,8 @@ def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
         }
         selector = {} if kind == "Job" else chart["Service"]["selector"]
         assert metadata["labels"] == {"cost-center": "1234567", "mesh": "false", **selector}
-        assert (pod["securityContext"]["runAsUser"], pod["securityContext"]["runAsNonRoot"]) == (1000660000, True)
+        assert pod["securityContext"]["runAsUser"] == 1000660000
+        assert pod["securityContext"]["runAsNonRoot"] is True
         assert pod["imagePullSecrets"] == [{"name": "registry"}, {"name": "1234567"}]
         assert pod["nodeSelector"] == {"spot": "false", "generation": "5"}
         assert pod["tolerations"] == [
@@ -114,7 +115,8 @@ def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
 def test_null_values_render_as_empty():
     names = ("env", "podAnnotations", "podLabels", "migration", "nodeSelector", "tolerations", "imagePullSecrets")
     job = render("--set=" + ",".join(f"{name}=null" for name in names))["Job"]["template"]
-    assert (job["metadata"], job["spec"]["tolerations"]) == ({"labels": {}, "annotations": {}}, [])
+    assert job["metadata"] == {"labels": {}, "annotations": {}}
+    assert job["spec"]["tolerations"] == []
 
 
 @pytest.mark.parametrize(

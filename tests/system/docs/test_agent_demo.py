@@ -23,7 +23,8 @@ def test_audit_finds_a_double_charge_and_a_missing_run(tmp_path):
         for order, (_, balances) in EXPECTED.items():
             session.add_all(Entry(saga_id=order, account=name, amount=amount) for name, amount in balances.items())
         session.commit()
-        assert (audit(sagas), audit(sagas[1:])) == (0, 1)
+        assert audit(sagas) == 0
+        assert audit(sagas[1:]) == 1
         session.add(Entry(saga_id="sigkill", account="cents", amount=5_000))
         session.commit()
         assert audit(sagas) == 1

@@ -63,4 +63,5 @@ async def test_tool_example_commits_only_with_both_tools(calls, state, effects, 
             async with agent_shop(coordinator), InMemoryRunner(order) as runner:
                 await runner.run_debug("Send two teapots.", quiet=True)
             (saga,) = [saga async for saga in coordinator.client.list()]
-            assert (saga.state, balances(saga.saga_id)) == (state, effects)
+            assert saga.state == state
+            assert balances(saga.saga_id) == effects

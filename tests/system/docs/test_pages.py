@@ -193,4 +193,5 @@ def test_participants_file_example_is_valid(tmp_path):
     path = tmp_path / "participants.toml"
     path.write_text(re.sub(r"descriptors = .*", "", text))  # That file does not exist here.
     (parcels,) = read_participants(str(path), payload_limit_bytes=1_024)
-    assert (parcels.participant, parcels.connection.capacity) == ("parcels", 16)
+    assert parcels.participant == "parcels"
+    assert parcels.connection.capacity == 16

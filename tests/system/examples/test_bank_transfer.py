@@ -48,7 +48,8 @@ async def ended(handle: SagaHandle[Transferred], system: BankSystem) -> Committe
     """Wait for a transfer's result and check that all money is accounted for."""
     end = await handle.wait()
     assert isinstance(end, Committed | Compensated), end
-    assert (system.total_balance(), system.in_transit()) == (IN_ALL, 0)
+    assert system.total_balance() == IN_ALL
+    assert system.in_transit() == 0
     return end
 
 
@@ -79,7 +80,8 @@ async def test_each_step_reaches_the_bank_that_has_the_account(system: BankSyste
     """Covers both directions and a transfer within one bank."""
     handle = await client.start(transfer, transfer_of(3_000))
     assert isinstance(await ended(handle, system), Committed)
-    assert (system.balance(ALICE), system.balance(BOB)) == (7_000, 5_000)
+    assert system.balance(ALICE) == 7_000
+    assert system.balance(BOB) == 5_000
     assert [(row.step, row.participant) for row in (await handle.get()).intents] == [
         ("debit", "bank-a"),
         ("credit", "bank-b"),
@@ -87,7 +89,8 @@ async def test_each_step_reaches_the_bank_that_has_the_account(system: BankSyste
     ]
     assert isinstance(await ended(await client.start(transfer, transfer_of(5_000, BOB, ALICE)), system), Committed)
     assert isinstance(await ended(await client.start(transfer, transfer_of(1, ALICE, ALICE)), system), Committed)
-    assert (system.balance(ALICE), system.balance(BOB)) == (12_000, 0)
+    assert system.balance(ALICE) == 12_000
+    assert system.balance(BOB) == 0
 
 
 async def test_rejected_transfer_changes_no_balance(system: BankSystem, client: SagaClient) -> None:
@@ -102,12 +105,15 @@ async def test_rejected_transfer_changes_no_balance(system: BankSystem, client: 
     ):
         refused = await ended(await client.start(transfer, order), system)
         assert isinstance(refused, Compensated)
-        assert (refused.failure.reason, refused.unproven) == (reason, False)
+        assert refused.failure.reason == reason
+        assert not refused.unproven
     assert (system.balance(ALICE), system.balance(BOB)) == before
     many = await asyncio.gather(*(client.start(transfer, transfer_of(5_000)) for _ in range(8)))
     ends = await asyncio.gather(*(handle.wait() for handle in many))
     assert sum(isinstance(end, Committed) for end in ends) == before[0] // 5_000
-    assert (system.total_balance(), system.in_transit(), system.balance(ALICE)) == (IN_ALL, 0, before[0] % 5_000)
+    assert system.total_balance() == IN_ALL
+    assert system.in_transit() == 0
+    assert system.balance(ALICE) == before[0] % 5_000
     assert isinstance(await ended(await client.start(transfer, transfer_of(9_000, BOB, ALICE)), system), Committed)
 
 
@@ -119,16 +125,21 @@ async def test_transfer_waits_for_stopped_bank(system: BankSystem, client: SagaC
     bad = await client.start(transfer, transfer_of(500, ALICE, "bank-b/ben"))
     for handle in (good, bad):
         waiting = await once(handle, lambda saga: not_sent(saga, "credit", saga_pb2.DIRECTION_ACTION))
-        assert (waiting.state, waiting.attention_required) == (saga_pb2.Saga.STATE_RUNNING, False)
-    assert (system.total_balance(), system.in_transit()) == (IN_ALL - 1_500, 1_500)
+        assert waiting.state == saga_pb2.Saga.STATE_RUNNING
+        assert not waiting.attention_required
+    assert system.total_balance() == IN_ALL - 1_500
+    assert system.in_transit() == 1_500
     await system.close("bank-a")
     await system.open("bank-b")
     waiting = await once(bad, lambda saga: not_sent(saga, "debit", saga_pb2.DIRECTION_COMPENSATION))
-    assert (waiting.state, waiting.compensations_owed) == (saga_pb2.Saga.STATE_COMPENSATING, 1)
+    assert waiting.state == saga_pb2.Saga.STATE_COMPENSATING
+    assert waiting.compensations_owed == 1
     await system.open("bank-a")
     assert [type(await handle.wait()) for handle in (good, bad)] == [Committed, Compensated]
-    assert (system.total_balance(), system.in_transit()) == (IN_ALL, 0)
-    assert (system.balance(ALICE), system.balance(BOB)) == (before[0] - 1_000, before[1] + 1_000)
+    assert system.total_balance() == IN_ALL
+    assert system.in_transit() == 0
+    assert system.balance(ALICE) == before[0] - 1_000
+    assert system.balance(BOB) == before[1] + 1_000
 
 
 @pytest.mark.parametrize("killed", ["coordinator", "bank-b", "all"])

@@ -174,7 +174,9 @@ async def check_ends(client: SagaClient, here: World, points: Iterable[Point]) -
             assert not saga.attention_required, saga
             await pause()
             saga = await client.get(point.saga_id)
-        assert (point.saga_id, saga.state, saga.unproven) == (point.saga_id, point.end, False)
+        assert point.saga_id == point.saga_id
+        assert saga.state == point.end
+        assert not saga.unproven
     await here.release_requests()
     assert here.row_counts() == {saga_id: counts for point in points for saga_id, counts in point.row_counts.items()}
 

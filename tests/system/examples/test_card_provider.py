@@ -119,7 +119,8 @@ async def test_voiding_a_key_never_seen_seals_it(tmp_path: Path) -> None:
 async def test_missing_resource_is_not_found(tmp_path: Path, path: str, status: int) -> None:
     with provider_over_http(tmp_path) as wire:
         reply = await wire.get(path)
-    assert (reply.status, set(reply.fields)) == (status, {"code", "message"})
+    assert reply.status == status
+    assert set(reply.fields) == {"code", "message"}
 
 
 @pytest.mark.parametrize(

@@ -159,7 +159,8 @@ async def test_rejection_rolls_saga_back(place: Process, points_db: PointsDataba
     async with SagaClient(place.address) as client:
         end = await client.run(splurge, SpendRequest(customer_id=ann, point_count=30))
     assert isinstance(end, Compensated)
-    assert (end.failure.reason, end.unproven) == ("TOO_FEW_POINTS", False)
+    assert end.failure.reason == "TOO_FEW_POINTS"
+    assert not end.unproven
     assert points_db.points(ann) == INITIAL_POINTS
 
 

@@ -43,7 +43,9 @@ async def test_rolled_back_work_is_not_an_effect(tmp_path: Path) -> None:
             await OrdersServiceStub(channel).CreateOrder(WANTED, metadata=as_step("create_order"))
         (call,) = read_calls(tmp_path, "orders")
     assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-    assert (call.outcome, call.effect_made, call.end_time is None) == ("FAILED_PRECONDITION", False, False)
+    assert call.outcome == "FAILED_PRECONDITION"
+    assert call.effect_made is False
+    assert call.end_time is not None
     assert query(tmp_path / "orders.db", "SELECT 1 FROM customer_order") == []
 
 

@@ -75,7 +75,8 @@ def test_terminated_pivot_that_its_lookup_settles_is_not_reported_as_rejected():
     terminate = Request("terminate", trigger="point_of_no_return_passed")
     case = Case("f0", Program((Call("pay", "pivot", flaw="slow"),)), (terminate,), operator="by_hand")
     report = simulate_functions(Scenario(0, (case,)))
-    assert (report.violations, report.results) == ([], {("f0", "UNAVAILABLE")})
+    assert report.violations == []
+    assert report.results == {("f0", "UNAVAILABLE")}
 
 
 def test_kills_at_every_point_change_nothing():
@@ -97,7 +98,9 @@ def test_one_kill_at_any_point_changes_nothing(kind):
 
     for point in range(1, unharmed.counts["points"] + 1):
         report = simulate_functions(replace(scenario, incidents=(Incident(kind, at_count=point),)))
-        assert (report.violations, report.results, report.counts["kills"]) == ([], unharmed.results, 1), point
+        assert report.violations == [], point
+        assert report.results == unharmed.results, point
+        assert report.counts["kills"] == 1, point
 
 
 def ignore_unasked_steps(run):

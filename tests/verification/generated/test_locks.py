@@ -102,7 +102,8 @@ def test_hold_does_not_stop_the_lock_timeout_but_a_restore_does():
     for scenario in (Scenario(0, (HOLDER, held)), Scenario(0, (HOLDER, IMPATIENT), (restore,))):
         report = simulate(scenario)
         summary = report.evidences[1].summary
-        assert (report.violations, summary.failure_reason) == ([], "LOCK_TIMED_OUT")
+        assert report.violations == []
+        assert summary.failure_reason == "LOCK_TIMED_OUT"
         waits_s.append(summary.failure_s)
     assert waits_s[0] < 20
     assert waits_s[1] > 400

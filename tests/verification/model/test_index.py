@@ -108,9 +108,12 @@ def test_every_version_of_a_layered_map_equals_a_dict():
         changes = {number: number, number // 3: -number}
         versions.append((layered.updated(changes), plain | changes))
     for layered, plain in versions:
-        assert (list(layered.items()), list(layered.values())) == (list(plain.items()), list(plain.values()))
+        assert list(layered.items()) == list(plain.items())
+        assert list(layered.values()) == list(plain.values())
         assert [(layered.position(key), layered.find(key)) for key in plain] == list(enumerate(plain.values()))
-        assert (len(layered), layered.find(400), 400 in layered) == (len(plain), None, False)
+        assert len(layered) == len(plain)
+        assert layered.find(400) is None
+        assert 400 not in layered
 
 
 def properties(plan):

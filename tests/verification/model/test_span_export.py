@@ -156,7 +156,8 @@ def test_a_call_is_exported_by_the_write_that_ends_it():
     backend = Backend(saga_of(step("a"), step("b", after=["a"])))
     backend.decide(Started(backend.now()))
     backend.answer(OK)
-    assert (backend.attempts, backend.states) == ([("a", "action", 1)], [])
+    assert backend.attempts == [("a", "action", 1)]
+    assert backend.states == []
 
 
 def test_only_the_first_five_and_last_twenty_attempts_get_spans():
@@ -190,7 +191,8 @@ def test_bulk_repair_exports_each_call_once():
         backend.repair(letter)
         backend.answer(OK)
     assert backend.states == backend.outcomes == [*["COMPENSATION_FAILED"] * 20, "COMPENSATED"]
-    assert (len(backend.attempts), backend.duplicates) == (61, [])
+    assert len(backend.attempts) == 61
+    assert backend.duplicates == []
 
 
 async def test_replay_repeats_only_what_the_crashed_node_may_have_queued():
@@ -203,7 +205,8 @@ async def test_replay_repeats_only_what_the_crashed_node_may_have_queued():
     backend.decide(Adopted(replace(backend.now(), node="successor")))
     backend.answer(OK)
     await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=fenced_time)
-    assert (backend.attempts, backend.states) == ([("b", "action", 1)], [])
+    assert backend.attempts == [("b", "action", 1)]
+    assert backend.states == []
     await backend.replay("bystander", heartbeat_time=beat.now, fenced_time=fenced_time)
     assert backend.spans == []
 

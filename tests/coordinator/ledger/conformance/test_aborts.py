@@ -59,7 +59,8 @@ async def test_abort_outcome(ledger: Ledger, value: Saga, accepted: bool) -> Non
     for _ in range(2):
         answer = await ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1"))
         assert answer is not None
-        assert (answer.accepted, answer.stored) == (accepted, stored(marked(value), version))
+        assert answer.accepted == accepted
+        assert answer.stored == stored(marked(value), version)
     entries = (await ledger.list_audit_entries(SAGA, limit=5, before=None)).entries
     assert len(entries) == version - 2
 

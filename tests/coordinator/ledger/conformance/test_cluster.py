@@ -54,7 +54,8 @@ async def test_sagas_move_only_after_their_owner_is_fenced(ledger, peer):
     await peer.release_orphans()
     assert [(each.owner, each.crash_count) for each in await claim(peer)] == [(PEER, 1)]
     view = await peer.cluster()
-    assert ([each.node_id for each in view.members], view.has_orphans) == ([PEER], False)
+    assert [each.node_id for each in view.members] == [PEER]
+    assert not view.has_orphans
 
 
 async def test_a_late_heartbeat_prevents_fencing(ledger, peer):
@@ -89,7 +90,8 @@ async def test_take_over_leaves_a_saga_with_a_call_in_flight(ledger, peer):
     assert await peer.take_over("unknown") is None
     for _ in range(2):
         moved = await peer.take_over("idle")
-        assert (moved.owner, moved.version) == (PEER, 2)
+        assert moved.owner == PEER
+        assert moved.version == 2
     with pytest.raises(SupersededError):
         await ledger.append(write(idle, 1))
     assert await peer.due_versions(after(10**10)) == {"idle": 2}
@@ -117,7 +119,8 @@ async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(storage, 
         await ledger.release_orphans()
     assert [each.saga.id for each in await claim(ledger)] == ["bystander"]
     parked = await ledger.take_over("poison")
-    assert (parked.owner, parked.saga.due_time) == (None, None)
+    assert parked.owner is None
+    assert parked.saga.due_time is None
     assert [letter.reason for letter in parked.saga.dead_letters] == [DeadLetterReason.DRIVER_FAILED]
 
 
@@ -196,6 +199,7 @@ async def test_draining_node_releases_only_its_due_sagas_without_a_call_in_fligh
     assert [each.saga.id for each in await peer.claim(now=after(9), limit=9, held=frozenset({"foreign"}))] == ["due"]
     assert [await ledger.release_due(after(5), limit=9) for _ in range(2)] == [1, 0]
     (queued,) = await peer.claim(now=after(9), limit=9, held=frozenset({"foreign", "due"}))
-    assert (queued.saga.id, queued.waits_for) == ("queued", from_column("shop"))
+    assert queued.saga.id == "queued"
+    assert queued.waits_for == from_column("shop")
     with pytest.raises(SupersededError):
         await ledger.append(write(idle("due", after(3)), 1))

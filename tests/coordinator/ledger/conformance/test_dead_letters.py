@@ -23,8 +23,11 @@ async def test_load_dead_letter_by_id(ledger: Ledger) -> None:
     await put(ledger, parked("order-1"))
     found = await ledger.load_dead_letter(DeadLetterId("order-1/reserve/action/1"))
     assert found is not None
-    assert (found.saga_id, found.definition_name, found.letter) == ("order-1", "order", letter("order-1"))
-    assert (found.method, found.last_code) == (METHOD, "UNAVAILABLE")
+    assert found.saga_id == "order-1"
+    assert found.definition_name == "order"
+    assert found.letter == letter("order-1")
+    assert found.method == METHOD
+    assert found.last_code == "UNAVAILABLE"
     assert await ledger.load_dead_letter(DeadLetterId("order-1/reserve/action/2")) is None
 
 
@@ -116,7 +119,9 @@ async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
     assert await ledger.put_dead_letter(SagaId("order-2"), reason=failed, last_error="boom", now=after(4)) is None
     found = await ledger.load(SagaId("order-1"))
     assert found is not None
-    assert (found.version, found.saga.attention_required, found.saga.state) == (2, True, SagaState.RUNNING)
+    assert found.version == 2
+    assert found.saga.attention_required
+    assert found.saga.state == SagaState.RUNNING
     assert [(each.id, each.reason, each.step) for each in found.saga.dead_letters] == [(opened_id, failed, None)]
     closed = replace(found.saga, dead_letters=tuple(replace(x, closed_time=after(5)) for x in found.saga.dead_letters))
     await ledger.append_command(write(closed, 2), entry("order-1"))
@@ -138,5 +143,6 @@ async def test_unreadable_saga_is_dead_lettered_once(storage: LedgerStorage) -> 
         ("order-1", DeadLetterReason.UNREADABLE, "", "")
     ]
     (group,) = await ledger.group_dead_letters(LetterFilter())
-    assert (group.method, group.count) == ("", 1)
+    assert group.method == ""
+    assert group.count == 1
     await ledger.close()

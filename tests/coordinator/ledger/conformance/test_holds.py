@@ -74,10 +74,8 @@ async def test_restored_sagas_are_left_alone_until_the_release(storage):
         assert set(await claim(third, 10_000)) == {"running", "late", "new"}
         for saga_id, lost_us in (("running", 9_900), ("late", 9_700), ("parked", 9_900)):
             found = await third.load(saga_id)
-            assert (found.paused_time, found.saga.deadline_time - lost_us) == (
-                None,
-                restored[saga_id].saga.deadline_time,
-            )
+            assert found.paused_time is None
+            assert found.saga.deadline_time - lost_us == restored[saga_id].saga.deadline_time
     assert await third.purge(ended_before=after(9_000), limit=9) == 1
     await third.close()
 
@@ -101,7 +99,9 @@ async def test_compensated_saga_with_a_dead_letter_is_paused_and_becomes_unprove
     await ledger.heartbeat(after(9_000))
     assert await claim(ledger, 9_000) == {}
     found = await ledger.load("s")
-    assert (found.paused_time, found.saga.unproven, found.saga.attention_required) == (None, True, True)
+    assert found.paused_time is None
+    assert found.saga.unproven
+    assert found.saga.attention_required
 
 
 async def test_pausing_keeps_a_live_owners_sagas_until_its_next_heartbeat(ledger):

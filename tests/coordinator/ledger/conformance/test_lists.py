@@ -19,7 +19,8 @@ ALL = SagaFilter()
 
 async def test_empty_ledger_lists_nothing(ledger: Ledger) -> None:
     page = await ledger.list_sagas(ALL, limit=10, before=None)
-    assert (page.sagas, page.next) == ((), None)
+    assert page.sagas == ()
+    assert page.next is None
     assert await ledger.count_by_state() == {}
     assert await ledger.load(SagaId("order-1")) is None
 

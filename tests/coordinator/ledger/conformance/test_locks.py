@@ -101,7 +101,8 @@ def test_a_lock_id_never_changes():
 async def test_free_locks_are_taken_by_the_start(queues):
     start = new_transfer("first", "ab", after(1))
     started = await queues.ledger.start(start)
-    assert (started.stored.saga, started.stored.owner) == (start.saga, NODE)
+    assert started.stored.saga == start.saga
+    assert started.stored.owner == NODE
     assert (await queues.ledger.load(SagaId("first"))).saga == start.saga
     assert await queues.start("other", "c")
     assert await queues.grant() == []
@@ -111,7 +112,8 @@ async def test_a_blocked_start_is_stored_as_a_waiter(queues):
     await queues.start("first", "a")
     start = new_transfer("second", "ab", after(2))
     started = await queues.ledger.start(start)
-    assert (replace(started.stored.saga, blockers=()), started.stored.owner) == (start.waiter, None)
+    assert replace(started.stored.saga, blockers=()) == start.waiter
+    assert started.stored.owner is None
     stored = await queues.ledger.load(SagaId("second"))
     assert stored.saga == replace(start.waiter, blockers=(Blocker(lock_id("a"), "first", is_holder=True),))
     assert await queues.grant() == []
@@ -124,7 +126,8 @@ async def test_a_grant_writes_what_the_core_describes(queues):
     await queues.ledger.start(start)
     await queues.end("first")
     (claimed,) = await queues.ledger.grant_locks(now=after(50), limit=10, held=frozenset())
-    assert (claimed.saga, claimed.owner) == (locks.granted(start.waiter, after(50)), NODE)
+    assert claimed.saga == locks.granted(start.waiter, after(50))
+    assert claimed.owner == NODE
 
 
 async def test_a_lock_is_free_as_soon_as_its_holder_has_ended(queues):
@@ -179,7 +182,8 @@ async def test_a_grant_supersedes_a_decision_about_the_waiter(queues):
     timed_out = replace(waiter.saga, state=SagaState.COMPENSATED, failure=cause())
     with pytest.raises(SupersededError) as raised:
         await queues.ledger.append(Write(saga=timed_out, seen_version=waiter.version))
-    assert (raised.value.current.owner, raised.value.current.saga.lock_time) == (None, after(5_000))
+    assert raised.value.current.owner is None
+    assert raised.value.current.saga.lock_time == after(5_000)
 
 
 async def test_a_pass_claims_a_new_waiter_whose_time_is_up(queues):
@@ -195,7 +199,9 @@ async def test_a_holder_without_room_is_left_for_a_claim(queues):
     await queues.end("first")
     assert await queues.grant(limit=0) == []
     (claimed,) = await queues.ledger.claim(now=after(10), limit=10, held=frozenset())
-    assert (claimed.saga.id, claimed.saga.lock_time, claimed.saga.blockers) == ("second", after(2), ())
+    assert claimed.saga.id == "second"
+    assert claimed.saga.lock_time == after(2)
+    assert claimed.saga.blockers == ()
 
 
 async def test_a_claim_finds_the_grant_that_a_dead_node_owes(storage):
@@ -239,7 +245,8 @@ async def test_a_resent_start_keeps_its_locks(queues):
     start = new_transfer("first", "ab", after(1))
     await queues.ledger.start(start)
     again = await queues.ledger.start(start)
-    assert (again.started, again.stored.saga) == (True, start.saga)
+    assert again.started is True
+    assert again.stored.saga == start.saga
 
 
 async def test_a_list_follows_the_queue(queues):

@@ -131,7 +131,8 @@ async def test_open_dead_letters_are_counted(ledger: Ledger) -> None:
     for number in (3, 1, 2):
         await put(ledger, parked(f"order-{number}", letter(f"order-{number}", time=after(number))))
     measures = await ledger.measure(after(10))
-    assert (measures.open_dead_letter_count, measures.oldest_open_time) == (3, after(1))
+    assert measures.open_dead_letter_count == 3
+    assert measures.oldest_open_time == after(1)
 
 
 async def test_calls_that_are_retried_are_counted_unless_a_queue_has_them(ledger: Ledger) -> None:

@@ -23,7 +23,11 @@ async def test_buckets_are_half_open_and_unfinished_sagas_count_at_any_age(ledge
             ended = {"failure": failure, "ended_time": after(100 + time)} if state == "COMPENSATED" else {}
             await ledger.start(new(replace(saga(f"s{time}", time=after(time)), state=SagaState(state), **ended)))
     (row,) = (await saga_statistics(ledger, request)).definitions
-    assert (row.definition_name, row.committed_counts, row.compensated_counts) == ("order", [2, 1], [0, 3])
-    assert (row.running_count, row.compensating_count, row.compensation_failed_count) == (2, 0, 0)
+    assert row.definition_name == "order"
+    assert row.committed_counts == [2, 1]
+    assert row.compensated_counts == [0, 3]
+    assert row.running_count == 2
+    assert row.compensating_count == 0
+    assert row.compensation_failed_count == 0
     assert row.median_compensation_duration.ToMicroseconds() == 22
     assert row.p95_compensation_duration.ToMicroseconds() == 29

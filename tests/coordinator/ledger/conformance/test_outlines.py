@@ -37,11 +37,13 @@ async def test_outline_omits_the_payloads_of_large_rows(ledger, method):
     else:
         found = await getattr(ledger, method)("s")
     assert [*found.saga.intents] == [replace(answered, request=b"", response=b""), replace(pending, request=b""), small]
-    assert (found.saga.input, [*found.saga.dead_letters]) == (LARGE, [replace(late, report=b"")])
+    assert found.saga.input == LARGE
+    assert [*found.saga.dead_letters] == [replace(late, report=b"")]
     assert found.omitted_intents == {answered.key: len(LARGE) + 2, pending.key: INLINE_BYTES + 1}
     assert found.omitted_bytes == sum(found.omitted_intents.values()) + len(LARGE)
     whole = await ledger.load("s")
-    assert (whole.omitted_bytes, [*whole.saga.intents]) == (0, [answered, pending, small])
+    assert whole.omitted_bytes == 0
+    assert [*whole.saga.intents] == [answered, pending, small]
 
 
 def client_plan_of(definition):
@@ -64,4 +66,5 @@ async def test_outline_omits_the_large_requests_of_client_steps(storage):
     found = await ledger.load_outline("s")
     await ledger.close()
     assert [*found.saga.plan.added.values()] == [small, replace(large, request=b"", compensation_request=b"")]
-    assert (found.omitted_bytes, found.omitted_intents) == (len(LARGE) + 2, {})
+    assert found.omitted_bytes == len(LARGE) + 2
+    assert found.omitted_intents == {}

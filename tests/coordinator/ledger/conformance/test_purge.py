@@ -96,7 +96,8 @@ async def test_start_returns_purged_saga(ledger: Ledger) -> None:
     await ledger.purge(ended_before=LATER, limit=10)
     started = await ledger.start(new(saga("order-1"), request="request-2"))
     assert not started.started
-    assert (started.stored.purged, started.stored.saga.state) == (HASH, SagaState.COMMITTED)
+    assert started.stored.purged == HASH
+    assert started.stored.saga.state == SagaState.COMMITTED
     assert started.stored.saga.intents == ()
 
 

@@ -94,7 +94,8 @@ async def test_definitions_in_pages(ledger: Ledger) -> None:
 
 async def test_full_last_page_of_definitions_has_no_cursor(ledger: Ledger) -> None:
     page = await ledger.list_definitions(limit=1, before=None)
-    assert (page.definitions, page.next) == ((DEFINITION,), None)
+    assert page.definitions == (DEFINITION,)
+    assert page.next is None
 
 
 async def test_participants_and_their_instances(ledger: Ledger) -> None:
@@ -117,7 +118,8 @@ async def test_an_instance_is_removed(ledger: Ledger) -> None:
     await ledger.remove_instance("shop", "a")
     await ledger.remove_instance("shop", "a")
     participants, instances = await ledger.participants()
-    assert (list(participants), list(instances)) == ([SHOP], [])
+    assert list(participants) == [SHOP]
+    assert list(instances) == []
 
 
 async def test_a_participant_that_became_static_has_no_instances(ledger: Ledger) -> None:
@@ -126,7 +128,8 @@ async def test_a_participant_that_became_static_has_no_instances(ledger: Ledger)
     await ledger.put_participant(replace(static, connection=b"otherwise"), None)
     await ledger.put_participant(static, None)
     participants, instances = await ledger.participants()
-    assert (list(participants), list(instances)) == ([static], [])
+    assert list(participants) == [static]
+    assert list(instances) == []
 
 
 async def test_a_participant_is_removed_with_its_instances(ledger: Ledger) -> None:
@@ -136,7 +139,8 @@ async def test_a_participant_is_removed_with_its_instances(ledger: Ledger) -> No
     await ledger.remove_participant("shop")
     await ledger.remove_participant("shop")
     participants, instances = await ledger.participants()
-    assert (list(participants), list(instances)) == ([bank], [replace(FIRST, participant="bank")])
+    assert list(participants) == [bank]
+    assert list(instances) == [replace(FIRST, participant="bank")]
 
 
 async def audit_log(ledger):

@@ -58,7 +58,9 @@ async def test_oversized_sagas_hide_no_other(ledger):
     room = ClaimQuota(each=9, largest_bytes=size - 1)
     found = await ledger.claim(now=after(10**10), limit=9, held=frozenset(), room=room)
     assert [each.saga.id for each in found] == ["fits", "small"]
-    assert (found.has_more, found.skipped_large, found.skipped_oversized) == (False, False, True)
+    assert not found.has_more
+    assert not found.skipped_large
+    assert found.skipped_oversized
 
 
 async def test_one_claim_loads_one_batch(ledger, monkeypatch):
@@ -73,7 +75,8 @@ async def test_one_claim_loads_one_batch(ledger, monkeypatch):
 async def test_large_writes_are_split_and_a_small_one_goes_ahead(ledger, monkeypatch):
     monkeypatch.setattr(decision_queue, "LARGE_BATCH_BYTES", 100_000)
     await fill(ledger)
-    assert (ledger.statistics.batches, ledger.statistics.largest_batch) == (3, 3)
+    assert ledger.statistics.batches == 3
+    assert ledger.statistics.largest_batch == 3
 
 
 @sql_only

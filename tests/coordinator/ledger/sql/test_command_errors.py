@@ -57,7 +57,9 @@ async def test_abort_commit_response_is_lost(database: str, request: pytest.Fixt
         lose()
         answer = await ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1"))
         assert answer is not None
-        assert (answer.accepted, answer.stored.version, answer.stored.saga.failure) == (True, 2, cause())
+        assert answer.accepted is True
+        assert answer.stored.version == 2
+        assert answer.stored.saga.failure == cause()
         assert len((await ledger.list_audit_entries(SAGA, limit=5, before=None)).entries) == 1
         assert ledger.statistics.sent_again == 1
 

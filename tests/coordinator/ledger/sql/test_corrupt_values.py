@@ -77,7 +77,8 @@ async def test_corrupt_value_affects_one_saga(tmp_path: Path, damage: str) -> No
     listed = {stored.saga.id for stored in (await ledger.list_sagas(SagaFilter(), limit=10, before=None)).sagas}
     assert {"fine", "good"} <= listed
     (found,) = (await ledger.list_dead_letters(LetterFilter(), limit=10, after=None)).letters
-    assert (found.saga_id, found.letter.reason) == ("bad", DeadLetterReason.UNREADABLE)
+    assert found.saga_id == "bad"
+    assert found.letter.reason == DeadLetterReason.UNREADABLE
     assert found.letter.last_error.isprintable()
     assert list(await ledger.claim(now=after(2), limit=10, held=frozenset(listed))) == [], (
         "it is left alone for a while"

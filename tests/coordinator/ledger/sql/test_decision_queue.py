@@ -18,4 +18,5 @@ def test_decision_that_expires_during_a_removal_is_not_lost():
     for decision in decisions:
         queue.add(decision)
     removed = queue.remove(lambda decision: decision.queued_time_s <= next(clock))
-    assert (removed, queue.take_batch(0)) == (decisions[:1], decisions[1:])
+    assert removed == decisions[:1]
+    assert queue.take_batch(0) == decisions[1:]

@@ -69,7 +69,8 @@ async def test_releasing_a_fenced_node_takes_eight_round_trips(postgres_ledger, 
         connections[-1].pgconn.untrace()
     released = await survivor.load("interrupted")
     await survivor.close()
-    assert (released.owner, released.crash_count) == (None, 1)
+    assert released.owner is None
+    assert released.crash_count == 1
     assert (tmp_path / "trace").read_bytes().count(b"ReadyForQuery") == 8
 
 

@@ -36,7 +36,8 @@ async def test_commands_and_decisions_need_no_read_of_all_intents(tmp_path, deco
             change = write(with_done_items(count), count + 1)
             await (ledger.append_command(change, entry("s", count)) if count % 2 else ledger.append(change))
             found = await ledger.load("s")
-            assert (found.saga, found.version) == (change.saga, count + 2)
+            assert found.saga == change.saga
+            assert found.version == count + 2
         assert not decoded
         await ledger.request_abort("s", failure=cause(), audit=entry("s", 99))
         assert (await ledger.load("s")).saga.abort_requested

@@ -104,7 +104,8 @@ async def test_planned_switchover(servers, route, open_node):
     promote()
     assert (await start(writer, "later")).started
     assert None not in await load_on_every_connection(reader, "later")
-    assert (saga_ids(primary), saga_ids(standby)) == (["before"], ["before", "later"])
+    assert saga_ids(primary) == ["before"]
+    assert saga_ids(standby) == ["before", "later"]
 
 
 @pytest.mark.exhaustive

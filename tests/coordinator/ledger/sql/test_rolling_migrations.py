@@ -69,5 +69,6 @@ async def test_simultaneous_migrations_all_succeed(postgres_database):
     script = "import sys; from amends_coordinator.ledger.factory import upgrade; upgrade(sys.argv[1], schema='new')"
     command = (sys.executable, "-c", script, postgres_database)
     async with spawn_async(*command) as first, spawn_async(*command) as second:
-        assert (await first.wait(), await second.wait()) == (0, 0)
+        assert await first.wait() == 0
+        assert await second.wait() == 0
     assert ask(postgres_database, "SELECT * FROM new.amends_version") == [(REVISION,)]

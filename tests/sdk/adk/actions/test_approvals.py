@@ -46,7 +46,8 @@ async def test_stage_that_is_skipped_after_its_answer_rolls_back(chat, confirmed
     group = SequentialAgent(name="group", sub_agents=[charge()], before_agent_callback=once)
     await chat.start(chat.sequence(stage("reserve"), group, stage("ship")), True)
     status, reason = await chat.answer(0, confirmed=confirmed)
-    assert (status, effects) == ("compensated", ["reserve", "undo reserve"])
+    assert status == "compensated"
+    assert effects == ["reserve", "undo reserve"]
     assert expected in reason
 
 
@@ -54,14 +55,16 @@ async def test_stage_that_is_skipped_after_its_answer_rolls_back(chat, confirmed
 async def test_dropped_question_rolls_back(chat):
     quiet = Filter(name="quiet", sub_agents=[charge()], questions=False)
     status, reason = await chat.start(chat.sequence(quiet, stage("ship")), True)
-    assert (status, effects) == ("compensated", [])
+    assert status == "compensated"
+    assert effects == []
     assert "did not yield" in reason
 
 
 @with_chat
 async def test_approved_stage_commits_if_only_its_result_is_dropped(chat):
     await chat.start(chat.sequence(Filter(name="quiet", sub_agents=[charge()], questions=True)), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["charge"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["charge"]
 
 
 @with_chat
@@ -69,7 +72,9 @@ async def test_decline_holds_when_the_input_has_changed(chat):
     asking = saga_stage(work, request=lambda state: Job("charge", state["size"]), require_confirmation=True)
     await chat.start(chat.sequence(asking), True, state_delta={"size": 1})
     status, _ = await chat.answer(0, confirmed=False, state_delta={"size": 2})
-    assert (status, len(chat.questions), effects) == ("compensated", 1, [])
+    assert status == "compensated"
+    assert len(chat.questions) == 1
+    assert effects == []
 
 
 @with_chat
@@ -77,8 +82,10 @@ async def test_equal_stage_after_the_commit_needs_its_own_approval(chat):
     await chat.start(chat.sequence(charge(), after_commit=[charge()]), True)
     await chat.answer(0)
     await chat.answer(0)
-    assert (len(chat.questions), effects) == (2, ["charge"])
-    assert (await chat.answer(1), effects) == (COMMITTED, ["charge", "charge"])
+    assert len(chat.questions) == 2
+    assert effects == ["charge"]
+    assert await chat.answer(1) == COMMITTED
+    assert effects == ["charge", "charge"]
 
 
 @pytest.mark.sampled(2)
@@ -113,7 +120,9 @@ async def test_two_concurrent_approvals_commit_once(chat, place, slow):
         question = questions_in(stored_session(store).events)[0]
         await asyncio.gather(approve(question, 1 if slow == "first" else 0.1), approve_later(question, delay))
         state = stored_session(store).state
-        assert (state["saga_status"], state.get("saga_after_error"), effects) == ("committed", None, [*"abc"]), delay
+        assert state["saga_status"] == "committed", delay
+        assert state.get("saga_after_error") is None, delay
+        assert effects == [*"abc"], delay
 
 
 @with_chat
@@ -126,7 +135,8 @@ async def test_replaced_run_does_not_record_a_swallowed_error_as_a_result(chat):
 
     taken = []
     only = agent("only", "a", before_tool_callback=take_over, on_tool_error_callback=lambda **_: {"ok": True})
-    assert (await chat.start(chat.sequence(only), True), effects) == (COMMITTED, ["a"])
+    assert await chat.start(chat.sequence(only), True) == COMMITTED
+    assert effects == ["a"]
 
 
 @with_chat
@@ -140,7 +150,8 @@ async def test_run_that_is_replaced_before_its_abort_still_rolls_back(chat):
 
     taken = []
     root = chat.sequence(stage("a"), agent("only", before_agent_callback=take_over_and_fail))
-    assert ((await chat.start(root, True))[0], effects) == ("compensated", ["a", "undo a"])
+    assert (await chat.start(root, True))[0] == "compensated"
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -151,7 +162,9 @@ async def test_tool_that_a_callback_answers_after_its_approval_rolls_back(chat):
     buyer = agent("buyer", "reserve", ("confirm", {"name": "charge"}), before_tool_callback=cached)
     await chat.start(chat.sequence(buyer), True)
     status, reason = await chat.answer(0)
-    assert (status, "was approved, but" in reason, effects) == ("compensated", True, ["reserve", "undo reserve"])
+    assert status == "compensated"
+    assert "was approved, but" in reason
+    assert effects == ["reserve", "undo reserve"]
 
 
 @pytest.mark.parametrize("is_stage", [False, True])
@@ -181,7 +194,8 @@ async def test_guard_before_the_sequence_aborts_only_that_order(chat, guard):
     screen = agent("screen", *[("cancel_order", {"reason": "blocked"})] * (guard == "agent"))
     order = chat.sequence(agent("clerk", "a"), before_agent_callback=block)
     assert await chat.start(SequentialAgent(name="app", sub_agents=[screen, order])) == ("compensated", "blocked")
-    assert (await chat.send("again"), effects) == (("committed", ""), ["a"])
+    assert await chat.send("again") == ("committed", "")
+    assert effects == ["a"]
 
 
 @pytest.mark.parametrize("guard", ["node", "custom", "branch"])
@@ -212,4 +226,5 @@ async def test_guard_counts_without_an_event_on_the_branch(chat, guard):
             else Screen(name="app", sub_agents=[order])
         )
     await chat.start(root)
-    assert (chat.values("saga_reason")[1], effects) == ("blocked", [] if guard == "branch" else ["a"])
+    assert chat.values("saga_reason")[1] == "blocked"
+    assert effects == ([] if guard == "branch" else ["a"])

@@ -76,7 +76,8 @@ def paying(*arguments, **options):
 )
 @with_chat
 async def test_generated_values_do_not_make_a_repeat_a_new_call(chat, first, second, count):
-    assert (await chat.start(chat.sequence(paying(first, second))), len(effects)) == (COMMITTED, count)
+    assert await chat.start(chat.sequence(paying(first, second))) == COMMITTED
+    assert len(effects) == count
     assert (chat.responses()[1] == {"already_done": True, "result": chat.responses()[0]}) == (count == 1)
 
 
@@ -85,7 +86,8 @@ async def test_generated_values_do_not_make_a_repeat_a_new_call(chat, first, sec
 async def test_replayed_call_sends_its_recorded_request(chat, repeatable):
     hooks["stamped"] = chat.kill
     await chat.start(chat.sequence(paying({"payee": "stamped"}, repeatable=repeatable)), True)
-    assert (await chat.resume(), effects) == (COMMITTED, ["stamped"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["stamped"]
     assert [each["payee"] for each in chat.responses()] == ["stamped"]
 
 
@@ -95,13 +97,15 @@ async def test_returning_to_an_earlier_choice_runs_or_says_that_it_did_not(chat,
     tool = saga_tool(work, output_key="seat", repeatable=repeatable)
     await chat.start(chat.sequence(agent("only", "1A", "2B", "1A", tool=tool)))
     assert effects == ["1A", "2B", "1A"][: 2 + repeatable]
-    assert (chat.state["seat"]["name"], "already_done" in chat.responses()[-1]) == (effects[-1], not repeatable)
+    assert chat.state["seat"]["name"] == effects[-1]
+    assert ("already_done" in chat.responses()[-1]) == (not repeatable)
 
 
 @with_chat
 async def test_equal_calls_in_one_response_run_once(chat):
     await chat.start(chat.sequence(agent("only", [("work", {"name": "a"})] * 2)))
-    assert (effects, ["already_done" in each for each in chat.responses()]) == (["a"], [False, True])
+    assert effects == ["a"]
+    assert ["already_done" in each for each in chat.responses()] == [False, True]
 
 
 @with_chat
@@ -146,9 +150,11 @@ async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat
     await chat.resume(kill=lambda event: crashes_again and event.get_function_responses())
     status, reason = await chat.resume()
     if second == "1A":
-        assert (status, effects) == ("committed", ["x", "1A"])
+        assert status == "committed"
+        assert effects == ["x", "1A"]
     else:
-        assert (status, sorted(effects)) == ("compensated", ["1A", "2B", "undo 1A", "undo 2B", "undo x", "x"])
+        assert status == "compensated"
+        assert sorted(effects) == ["1A", "2B", "undo 1A", "undo 2B", "undo x", "x"]
         assert ("helper ran again after a crash" if tool == "work" else "book_1a") in reason
 
 
@@ -165,7 +171,8 @@ async def test_retry_of_an_invocation_that_cannot_resume_keeps_one_choice(chat, 
 async def test_crash_after_the_commit_does_not_rebuild_the_last_steps(chat):
     hooks["a"] = chat.kill
     await chat.start(chat.sequence(agent("only"), then=lambda state: [pay(Payment("a"))]), True)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["a"]
 
 
 @with_chat
@@ -173,7 +180,8 @@ async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
     cashier, hooks["a"] = paying({"payee": "a"}, {"payee": "a"}), chat.kill
     cashier.before_tool_callback = lambda tool, args, tool_context: args.update(stamp=uuid4().hex)
     await chat.start(chat.sequence(cashier), True)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["a"]
 
 
 @with_chat
@@ -185,7 +193,8 @@ async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_cho
     await chat.start(chat.sequence(agent("boss", ("helper", {"request": "go"}), tool=AgentTool(helper))), True)
     for event in stored_session(chat._store).events:
         event.custom_metadata = None  # That release did not count the steps before the call.
-    assert ((await chat.resume())[0], sorted(effects)) == ("compensated", ["a", "b", "undo a", "undo b"])
+    assert (await chat.resume())[0] == "compensated"
+    assert sorted(effects) == ["a", "b", "undo a", "undo b"]
 
 
 @pytest.mark.parametrize("chooser", ["custom agent", "tool", "callback"])
@@ -249,4 +258,5 @@ async def test_retry_of_an_invocation_that_cannot_resume_does_not_repeat_a_commi
         after_commit=[saga_stage(work, request=lambda state: Job("mail"), name="mail")],
     )
     await chat.start(root, kill=lambda event: killed and event.author == "mail")
-    assert (await chat.send("go", invocation_id=chat.events[0].invocation_id), effects) == (COMMITTED, ["a", "mail"])
+    assert await chat.send("go", invocation_id=chat.events[0].invocation_id) == COMMITTED
+    assert effects == ["a", "mail"]

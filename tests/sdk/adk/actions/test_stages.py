@@ -34,11 +34,10 @@ async def test_stages_pass_results_on(chat, text, output_schema):
         saga_stage(work, request=lambda state: {"name": f"{state['job']['size']} for {state['customer']}"}),
         required_tools=["work"],
     )
-    assert (await chat.start(root, state_delta={"customer": "Ann"}), effects) == (COMMITTED, ["a", "a", "2 for Ann"])
-    assert (chat.state["job"], [each.name for each in root.sub_agents[1:]]) == (
-        {"name": "a", "size": 2},
-        ["work", "work_2", "work_3"],
-    )
+    assert await chat.start(root, state_delta={"customer": "Ann"}) == COMMITTED
+    assert effects == ["a", "a", "2 for Ann"]
+    assert chat.state["job"] == {"name": "a", "size": 2}
+    assert [each.name for each in root.sub_agents[1:]] == ["work", "work_2", "work_3"]
 
 
 @pytest.mark.parametrize(
@@ -55,7 +54,8 @@ async def test_stages_pass_results_on(chat, text, output_schema):
 @with_chat
 async def test_invalid_input_rolls_back(chat, text, reason):
     status, found = await chat.start(chat.sequence(stage("x"), planner(text), saga_stage(work, input_key="plan")))
-    assert (status, effects) == ("compensated", ["x", "undo x"])
+    assert status == "compensated"
+    assert effects == ["x", "undo x"]
     assert reason in found
 
 
@@ -74,7 +74,8 @@ async def test_previous_plan_is_not_used_again(chat, source, again):
         inner = steps if again == "inner loop" else [chat.sequence(*steps)] if again == "outer loop" else None
         loop = LoopAgent(name="loop", max_iterations=2, sub_agents=inner or [steps[0], chat.sequence(steps[1])])
         status, reason = await chat.start(chat.sequence(loop) if again == "inner loop" else loop)
-    assert (status, effects.count("a")) == ("compensated", 1)
+    assert status == "compensated"
+    assert effects.count("a") == 1
     assert "the state key 'plan'" in reason
 
 
@@ -82,7 +83,8 @@ async def test_previous_plan_is_not_used_again(chat, source, again):
 async def test_last_steps_do_not_read_an_earlier_orders_output(chat):
     steps = planner("a", before_model_callback=silent_after(1))
     await chat.start(chat.sequence(steps, then=lambda state: [work(Job(state["plan"]))]))
-    assert ((await chat.send("another order"))[0], effects) == ("compensated", ["a"])
+    assert (await chat.send("another order"))[0] == "compensated"
+    assert effects == ["a"]
 
 
 @with_chat
@@ -94,7 +96,8 @@ async def test_stage_runs_in_each_iteration_branch_and_delegate(chat):
         ParallelAgent(name="both", sub_agents=[stage("b"), stage("b")]),
         agent("boss", ("helper", {"request": "go"}), tool=AgentTool(helper)),
     )
-    assert (await chat.start(root, True), effects) == (COMMITTED, [*"aabbd"])
+    assert await chat.start(root, True) == COMMITTED
+    assert effects == [*"aabbd"]
 
 
 @with_chat
@@ -117,10 +120,8 @@ async def test_parallel_sequences_read_their_own_plans(chat):
 @with_chat
 async def test_message_follows_a_complete_outcome_only(chat, last, status, expected):
     after = {"after_commit": [*letter("thanks"), saga_stage(ring)], "after_rollback": letter("sorry")}
-    assert ((await chat.start(chat.sequence(stage("permanent"), stage(last), **after)))[0], effects) == (
-        status,
-        expected,
-    )
+    assert (await chat.start(chat.sequence(stage("permanent"), stage(last), **after)))[0] == status
+    assert effects == expected
     assert chat.events[-1].actions.state_delta["saga_status"] == status
 
 
@@ -149,7 +150,8 @@ async def test_agents_after_the_commit_cannot_change_it(chat, calls, options, er
     root = chat.sequence(
         agent("first", "a", output_key="draft"), after_commit=letter("thanks", *calls, **options), reraise=True
     )
-    assert (await chat.start(root), effects) == (COMMITTED, ["a"] if error else ["a", "post thanks"])
+    assert await chat.start(root) == COMMITTED
+    assert effects == (["a"] if error else ["a", "post thanks"])
     assert error in chat.state["saga_after_error"] if error else "saga_after_error" not in chat.state
 
 
@@ -175,8 +177,10 @@ async def test_crash_at_any_event_sends_one_message(chat, last):
 @with_chat
 async def test_message_can_wait_for_approval(chat):
     await chat.start(chat.sequence(stage("a"), after_commit=letter("thanks", ("sign", {}))), True)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a"])
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "sign", "post thanks"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["a"]
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "sign", "post thanks"]
 
 
 def test_step_with_plain_parameters_is_refused():
@@ -207,7 +211,8 @@ async def test_stage_can_wait_for_approval(chat, confirmed):
     asking = saga_stage(work, input_key="plan", require_confirmation=True)
     await chat.start(chat.sequence(stage("a"), planner('{"name": "b"}'), asking, agent("last", "c")), True)
     assert chat.questions[0].args["originalFunctionCall"]["args"] == {"name": "b", "size": 1}
-    assert (await chat.resume(), effects) == (("running", ""), ["a"])
+    assert await chat.resume() == ("running", "")
+    assert effects == ["a"]
     status, _ = await chat.answer(0, confirmed=confirmed)
     assert (status, effects) == (("committed", [*"abc"]) if confirmed else ("compensated", ["a", "undo a"]))
 
@@ -249,7 +254,8 @@ async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, en
 @with_chat
 async def test_cancellation_with_an_empty_reason_rolls_back(chat):
     root = chat.sequence(stage("a"), agent("canceller", ("cancel_order", {"reason": ""})), stage("b"))
-    assert (await chat.start(root), effects) == (("compensated", "saga_abort was set"), ["a", "undo a"])
+    assert await chat.start(root) == ("compensated", "saga_abort was set")
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -258,7 +264,8 @@ async def test_each_message_of_a_loop_in_an_agent_tool_is_sent(chat):
     mailer = LoopAgent(name="mailer", max_iterations=2, sub_agents=[writer, saga_stage(post, input_key="draft")])
     boss = agent("boss", ("mailer", {"request": "go"}), tool=AgentTool(mailer))
     outcome = await chat.start(chat.sequence(stage("a"), after_commit=[boss]), True)
-    assert (outcome, effects) == (COMMITTED, ["a", "post one", "post two"])
+    assert outcome == COMMITTED
+    assert effects == ["a", "post one", "post two"]
 
 
 @pytest.mark.parametrize("phase", ["after_commit", "after_rollback"])
@@ -273,5 +280,6 @@ async def test_sequence_after_the_outcome_is_refused(chat, phase):
 async def test_sequence_in_an_agent_tool_after_the_outcome_is_refused(chat, include_plugins):
     tool = AgentTool(chat.sequence(stage("b"), name="inner"), include_plugins=include_plugins)
     root = chat.sequence(stage("a"), after_commit=[agent("boss", ("inner", {"request": "go"}), tool=tool)])
-    assert (await chat.start(root), effects) == (COMMITTED, ["a"])
+    assert await chat.start(root) == COMMITTED
+    assert effects == ["a"]
     assert "inner cannot run" in chat.state["saga_after_error"]

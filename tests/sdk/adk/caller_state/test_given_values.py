@@ -40,7 +40,8 @@ def driving(sequence, items, first=lambda ctx: None):
 @with_chat
 async def test_node_gives_each_saga_its_item_across_a_pause(chat, default):
     root = driving(order(chat), lambda: "xy", lambda ctx: ctx.state.update(default))
-    assert (await finish(chat, root), effects) == (COMMITTED, BOTH)
+    assert await finish(chat, root) == COMMITTED
+    assert effects == BOTH
 
 
 @pytest.mark.parametrize("is_recorded", [True, False], ids=["current", "earlier release"])
@@ -52,14 +53,16 @@ async def test_last_steps_get_the_item_of_a_node(chat, is_recorded):
         for event in () if is_recorded else stored_session(chat._store).events:
             (event.custom_metadata or {}).pop(GIVEN, None)
         outcome = await chat.answer(number)
-    assert (outcome, effects) == (COMMITTED, ["charge", "x", "charge", "y"])
+    assert outcome == COMMITTED
+    assert effects == ["charge", "x", "charge", "y"]
 
 
 @with_chat
 async def test_input_key_can_come_from_a_node(chat):
     root = driving(chat.sequence(saga_stage(work, input_key="item")), lambda: [{"name": "x"}, {"name": "y"}])
     await chat.start(root, True)
-    assert (await chat.send("again"), effects) == (COMMITTED, [*"xyxy"])
+    assert await chat.send("again") == COMMITTED
+    assert effects == [*"xyxy"]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -69,10 +72,12 @@ async def test_value_that_a_node_generates_again_is_restored_or_rolls_back(chat,
     hooks.update({"reserve 0": chat.kill} if crashes else {})
     status, reason = await finish(chat, driving(order(chat), lambda: [next(numbers)]))
     if crashes:
-        assert (status, effects) == ("compensated", ["reserve 0", "undo reserve 0"])
+        assert status == "compensated"
+        assert effects == ["reserve 0", "undo reserve 0"]
         assert "the saga began with another value" in reason
     else:
-        assert (status, effects) == ("committed", ["reserve 0", "charge", "ship 0"])
+        assert status == "committed"
+        assert effects == ["reserve 0", "charge", "ship 0"]
 
 
 @pytest.mark.parametrize("has_code", [False, True])
@@ -89,13 +94,15 @@ async def test_parallel_workers_keep_their_items(chat, has_code):
         return ["x", "y"]
 
     outcome = await finish(chat, Workflow(name="shop", edges=[("START", items, worker)]))
-    assert (outcome, sorted(effects)) == (COMMITTED, sorted(BOTH))
+    assert outcome == COMMITTED
+    assert sorted(effects) == sorted(BOTH)
 
 
 @with_chat
 async def test_agent_in_the_sequence_can_change_a_given_value_in_place(chat):
     sequence = chat.sequence(step("reserve"), Sets(name="cap", values={"item": "capped"}), step("ship"))
-    assert (await finish(chat, driving(sequence, lambda: "x")), effects) == (COMMITTED, ["reserve x", "ship capped"])
+    assert await finish(chat, driving(sequence, lambda: "x")) == COMMITTED
+    assert effects == ["reserve x", "ship capped"]
 
 
 @pytest.mark.parametrize("parent", ["agent", "workflow"])
@@ -114,7 +121,8 @@ async def test_parallel_sequences_keep_their_values_of_one_output_key(chat, pare
         await chat.start(root, True, kill=lambda event: event.author == "planner_y" and event.actions.end_of_agent)
     await chat.resume()
     outcome = await chat.answer(*[0, 1][parent == "agent" :])
-    assert (outcome, sorted(effects)) == (COMMITTED, sorted(BOTH))
+    assert outcome == COMMITTED
+    assert sorted(effects) == sorted(BOTH)
 
 
 def looping(child, current, gives, *, midway=False, items="xy", is_root=False):
@@ -170,13 +178,15 @@ async def test_custom_parent_gets_one_saga_for_each_item(chat, gives, midway):
 async def test_declared_parent_is_matched_by_the_order_of_its_sagas(chat):
     current = []
     root = looping(order(chat, reading(current), resume="rerun"), current, "variable")
-    assert (await finish(chat, root), effects) == (COMMITTED, BOTH)
+    assert await finish(chat, root) == COMMITTED
+    assert effects == BOTH
 
 
 @with_chat
 async def test_parent_that_runs_a_group_for_each_item_gets_no_further_saga(chat):
     group = SequentialAgent(name="group", sub_agents=[agent("greeter"), order(chat)])
-    assert (await finish(chat, looping(group, [], "item")), effects) == (COMMITTED, BOTH)
+    assert await finish(chat, looping(group, [], "item")) == COMMITTED
+    assert effects == BOTH
 
 
 @with_chat
@@ -184,7 +194,8 @@ async def test_saga_rolls_back_if_a_hidden_item_is_another_one(chat):
     current = []
     root = looping(order(chat, reading(current)), current, "variable", midway="hidden", items="xyz")
     status, reason = await finish(chat, root)
-    assert (status, effects) == ("compensated", [*BOTH[:4], "undo reserve y"])
+    assert status == "compensated"
+    assert effects == [*BOTH[:4], "undo reserve y"]
     assert "reserve now has another request" in reason
 
 
@@ -192,21 +203,25 @@ async def test_saga_rolls_back_if_a_hidden_item_is_another_one(chat):
 async def test_loop_that_has_advanced_past_an_ended_saga_gets_a_new_one(chat):
     root = looping(chat.sequence(step("ship")), [], "item", midway=True)
     outcome = await finish(chat, root, kill=lambda event: event.actions.state_delta.get("position") == 1)
-    assert (outcome, effects) == (UNPROVEN, ["ship x", "ship y"])
+    assert outcome == UNPROVEN
+    assert effects == ["ship x", "ship y"]
 
 
 @with_chat
 async def test_assigned_value_that_a_resume_loses_is_not_replaced_by_a_default(chat):
     root = looping(order(chat, lambda state: state.get("item", "default")), [], "assignment", is_root=True)
     status, reason = await finish(chat, root)
-    assert (status, "ship default" in effects, "began with another value" in reason) == ("compensated", False, True)
+    assert status == "compensated"
+    assert "ship default" not in effects
+    assert "began with another value" in reason
 
 
 @with_chat
 async def test_session_does_not_store_an_assigned_or_temporary_value(chat):
     sequence = chat.sequence(step("ship", lambda state: len(state["temp:item"])))
     await finish(chat, looping(sequence, [], "temp:item", items=["hush"]))
-    assert (effects, "hush" in stored_session(chat._store).model_dump_json()) == (["ship 4"], False)
+    assert effects == ["ship 4"]
+    assert "hush" not in stored_session(chat._store).model_dump_json()
 
 
 def at(test, number=1):
@@ -239,7 +254,8 @@ async def test_pause_after_a_group_does_not_repeat_its_sagas(chat, layout, has_t
 async def test_custom_loop_over_a_loop_agent_runs_each_iteration_once(chat, items, test, number):
     group = LoopAgent(name="group", sub_agents=[chat.sequence(step("ship"))], max_iterations=2)
     status, _ = await finish(chat, looping(group, [], "item", items=items), kill=at(test, number))
-    assert (status in ("committed", "unproven"), effects) == (True, [f"ship {each}" for each in items for _ in "12"])
+    assert status in ("committed", "unproven")
+    assert effects == [f"ship {each}" for each in items for _ in "12"]
 
 
 @pytest.mark.parametrize("items", ["xy", "xx"])
@@ -264,7 +280,8 @@ async def test_queue_in_the_state_continues_after_a_crash_between_sagas(chat, it
     for number in range(len(items)):
         outcome = await chat.answer(number, kill=lambda each: each.actions.state_delta == {"queue": [*items[done:]]})
         outcome = await chat.resume() if chat.process.dead else outcome
-    assert (outcome, effects) == (COMMITTED, [effect for each in items for effect in ("charge", f"ship {each}")])
+    assert outcome == COMMITTED
+    assert effects == [effect for each in items for effect in ("charge", f"ship {each}")]
 
 
 @pytest.mark.parametrize("key", ["last", "next"])
@@ -281,7 +298,8 @@ async def test_loop_from_the_top_can_keep_a_list_of_pending_items(chat, key):
 
     await chat.seed({"pending": [*"xyz"]})
     outcome = await finish(chat, custom(code, sequence))
-    assert (outcome, effects) == (UNPROVEN, [*BOTH, "reserve z", "charge", "ship z"])
+    assert outcome == UNPROVEN
+    assert effects == [*BOTH, "reserve z", "charge", "ship z"]
 
 
 @with_chat
@@ -290,7 +308,9 @@ async def test_open_saga_does_not_commit_for_the_next_item_of_a_queue(chat):
     await chat.seed({"queue": [*"xy"]})
     root = custom(lambda state: [{"item": state["queue"][0], "queue": state["queue"][1:]}, sequence], sequence)
     status, reason = await finish(chat, root)
-    assert (status, effects, "its next item" in reason) == ("compensated", ["reserve x", "undo reserve x"], True)
+    assert status == "compensated"
+    assert effects == ["reserve x", "undo reserve x"]
+    assert "its next item" in reason
 
 
 @pytest.mark.parametrize(("resume", "items"), [(True, "xyz"), ("rerun", "xyz")])
@@ -307,7 +327,8 @@ async def test_loop_returns_to_a_saga_of_an_earlier_release(chat):
     for event in stored_session(chat._store).events:
         (event.custom_metadata or {}).pop(GIVEN, None)
     await chat.answer(0)
-    assert (await chat.answer(1), effects) == (COMMITTED, BOTH)
+    assert await chat.answer(1) == COMMITTED
+    assert effects == BOTH
 
 
 @pytest.mark.parametrize("make", [io.StringIO, iter, lambda text: (each for each in text)])
@@ -317,7 +338,8 @@ async def test_file_or_iterator_in_the_state_is_not_consumed(chat, make):
         callback_context.state["temp:upload"] = {"lines": make("x")}
 
     stage = step("ship", lambda state: "".join(state["temp:upload"]["lines"]))
-    assert (await chat.start(chat.sequence(stage, before_agent_callback=give)), effects) == (COMMITTED, ["ship x"])
+    assert await chat.start(chat.sequence(stage, before_agent_callback=give)) == COMMITTED
+    assert effects == ["ship x"]
 
 
 def gathering(child, assign, *, has_input=True):
@@ -350,7 +372,8 @@ async def test_concurrent_runs_of_one_node_get_the_item_of_their_task(chat, assi
     hooks.update({} if has_group else {"reserve y": chat.kill})  # After a crash, ADK takes a group node for finished.
     child = SequentialAgent(name="group", sub_agents=[sequence], rerun_on_resume=True) if has_group else sequence
     outcome = await finish(chat, gathering(child, assign, has_input=has_input))
-    assert (outcome, sorted(effects)) == (COMMITTED, ["reserve x", "reserve y", "ship x to c", "ship y to c"])
+    assert outcome == COMMITTED
+    assert sorted(effects) == ["reserve x", "reserve y", "ship x to c", "ship y to c"]
     assert ("make the sequence itself the node" in caplog.text) == has_group
 
 
@@ -369,7 +392,9 @@ async def test_concurrent_runs_roll_back_if_no_task_has_its_own_item(chat, how):
 
     await chat.seed({"cart": {}})
     status, reason = await finish(chat, Workflow(name="shop", edges=[("START", drive)]))
-    assert (status, effects, "run at the same time" in reason) == ("compensated", [], True)
+    assert status == "compensated"
+    assert effects == []
+    assert "run at the same time" in reason
 
 
 @with_chat
@@ -382,7 +407,8 @@ async def test_value_from_an_awaited_task_replaces_the_default_of_its_node(chat)
         await asyncio.to_thread(ctx.state.update, {"item": "x"})
         await ctx.run_node(sequence)
 
-    assert (await finish(chat, Workflow(name="shop", edges=[("START", drive)])), effects) == (COMMITTED, ["ship x"])
+    assert await finish(chat, Workflow(name="shop", edges=[("START", drive)])) == COMMITTED
+    assert effects == ["ship x"]
 
 
 @pytest.mark.parametrize("is_node", [False, True])
@@ -400,7 +426,8 @@ async def test_plugin_can_replace_the_metadata_of_events(chat, how, is_node):
     chat.plugins = [Tagging("tagging")]
     root = chat.sequence(LoopAgent(name="twice", sub_agents=[charge()], max_iterations=2))
     outcome = await finish(chat, Workflow(name="shop", edges=[("START", root)]) if is_node else root)
-    assert (outcome, effects) == (COMMITTED, ["charge"] * 2)
+    assert outcome == COMMITTED
+    assert effects == ["charge"] * 2
     assert how == "content only" or all(each.custom_metadata["trace"] for each in chat.events)
 
 
@@ -412,7 +439,8 @@ async def test_sequence_that_a_tool_starts_continues_after_a_crash_and_a_pause(c
         hooks["ship x"] = hooks["reserve y"] = chat.kill
     root = calling(order(chat), list(calls), use_sub_branch=place == "sub-branch")
     outcome = await finish(chat, Workflow(name="shop", edges=[("START", root)]) if place == "workflow" else root)
-    assert (outcome, effects) == (COMMITTED, BOTH)
+    assert outcome == COMMITTED
+    assert effects == BOTH
     assert chat.responses() == [{"status": "committed"}] * len(calls)
 
 
@@ -426,7 +454,8 @@ async def test_parallel_tool_calls_get_a_saga_each(chat):
 @with_chat
 async def test_parallel_tool_calls_continue_after_their_pauses(chat):
     root = calling(order(chat), [[placing("x"), placing("y")]])
-    assert (await finish(chat, root), sorted(effects)) == (COMMITTED, sorted(BOTH))
+    assert await finish(chat, root) == COMMITTED
+    assert sorted(effects) == sorted(BOTH)
 
 
 @pytest.mark.parametrize("reraise", [False, True])

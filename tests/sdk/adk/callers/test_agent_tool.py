@@ -42,7 +42,8 @@ async def test_replay_reports_the_saga_that_has_committed(chat, include_plugins,
     await chat.start(calling(order, include_plugins=include_plugins), True)
     assert await chat.resume() == COMMITTED
     assert effects == list(dict.fromkeys(["a", "pivot", killed_at]))
-    assert (chat.state["plan"], chat.state["job"]) == (None, {"name": "a", "size": 1})
+    assert chat.state["plan"] is None
+    assert chat.state["job"] == {"name": "a", "size": 1}
     assert "after_commit" in chat.state["saga_after_error"]
     assert chat.responses()[-1]["result"].startswith("Saga committed")
 
@@ -76,7 +77,8 @@ async def test_replay_does_not_apologize_twice(chat, reraise):
 async def test_replay_reports_an_effect_that_cannot_be_undone(chat):
     hooks["permanent"] = chat.kill
     await chat.start(calling(chat.sequence(stage("permanent"))), True)
-    assert ((await chat.resume())[0], effects) == ("compensation_failed", ["permanent"])
+    assert (await chat.resume())[0] == "compensation_failed"
+    assert effects == ["permanent"]
 
 
 def from_function(order):
@@ -114,7 +116,8 @@ async def test_replay_is_refused_if_other_code_may_mean_another_order(chat, betw
 )
 @with_chat
 async def test_each_intended_order_is_a_saga(chat, root):
-    assert (await chat.start(root(chat.sequence(stage("a"))), True), effects) == (COMMITTED, ["a", "a"])
+    assert await chat.start(root(chat.sequence(stage("a"))), True) == COMMITTED
+    assert effects == ["a", "a"]
 
 
 @with_chat
@@ -144,7 +147,9 @@ async def test_pivot_does_not_read_the_plan_of_an_earlier_call(chat, times):
     if times == 1:
         root.model.calls = [ORDER]
         status, reason = await chat.send("again")
-    assert (status, effects, "no agent wrote the state key 'plan'" in reason) == ("compensated", ["a"], True)
+    assert status == "compensated"
+    assert effects == ["a"]
+    assert "no agent wrote the state key 'plan'" in reason
 
 
 @pytest.mark.parametrize("source", [{"input_key": "plan"}, {"request": lambda state: state["plan"]}])
@@ -154,14 +159,17 @@ async def test_stage_reads_only_the_plan_of_the_outer_invocation(chat, source):
     assert await chat.start(SequentialAgent(name="app", sub_agents=[planning_once(), caller])) == COMMITTED
     caller.model.calls = [ORDER]
     status, reason = await chat.send("again")
-    assert (status, effects, "no agent wrote the state key 'plan'" in reason) == ("compensated", ["a"], True)
+    assert status == "compensated"
+    assert effects == ["a"]
+    assert "no agent wrote the state key 'plan'" in reason
 
 
 @with_chat
 async def test_stage_gets_an_excluded_field_of_an_outer_plan(chat):
     caller = calling(chat.sequence(saga_stage(deliver, request=lambda state: state["plan"], read_only=True)))
     root = SequentialAgent(name="app", sub_agents=[planner(PARCEL, output_schema=Parcel), caller])
-    assert (await chat.start(root), effects) == (COMMITTED, ["door 7"])
+    assert await chat.start(root) == COMMITTED
+    assert effects == ["door 7"]
 
 
 @with_chat
@@ -174,7 +182,8 @@ async def test_stage_reads_what_the_calling_function_has_set(chat):
         await tool.run_async(args={"request": "go"}, tool_context=tool_context)
 
     root = agent("root", [("buy", {"name": "a"}), ("buy", {"name": "b"})], tool=buy)
-    assert (await chat.start(root), sorted(effects)) == (COMMITTED, ["a", "b"])
+    assert await chat.start(root) == COMMITTED
+    assert sorted(effects) == ["a", "b"]
 
 
 @with_chat
@@ -192,7 +201,8 @@ async def test_replay_starts_again_after_a_cancelled_run(chat):
     root.tools.append(flaky)
     with pytest.raises(ConnectionError):
         await chat.start(SequentialAgent(name="app", sub_agents=[root]), True)
-    assert (await chat.resume(), effects[-3:]) == (COMMITTED, ["undo a", "a", "b"])
+    assert await chat.resume() == COMMITTED
+    assert effects[-3:] == ["undo a", "a", "b"]
 
 
 @pytest.mark.parametrize("name", ["a", "rejected"])
@@ -235,14 +245,16 @@ async def test_node_that_has_forgotten_its_call_does_not_order_again(chat, cause
             assert stored_session(chat.process.sessions.sessions).events.pop().get_function_responses()
         assert await chat.resume() == COMMITTED
     is_refused = any("may mean another order" in (each.error_message or "") for each in chat.events)
-    assert (effects, is_refused) == (["a", "pivot"], again != "go")
+    assert effects == ["a", "pivot"]
+    assert is_refused == (again != "go")
 
 
 @with_chat
 async def test_node_can_order_again_after_a_pause(chat):
     buyer = agent("buyer", ORDER, ORDER, ("sign", {}), ORDER, tool=AgentTool(chat.sequence(stage("a"))))
     await chat.start(Workflow(name="flow", edges=[("START", buyer)]), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "a", "sign", "a"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "a", "sign", "a"]
 
 
 @with_chat
@@ -251,7 +263,8 @@ async def test_second_call_does_not_read_what_a_tool_wrote_for_the_first(chat):
         tool_context.state["item"] = {"name": "tea"}
 
     order = chat.sequence(agent("picker", ("pick", {}), tool=pick), saga_stage(work, input_key="item"))
-    assert ((await chat.start(calling(order, times=2)))[0], effects) == ("compensated", ["tea"])
+    assert (await chat.start(calling(order, times=2)))[0] == "compensated"
+    assert effects == ["tea"]
 
 
 @with_chat
@@ -262,4 +275,5 @@ async def test_function_that_calls_the_tool_again_does_not_pass_on_the_first_ord
     root = from_function(chat.sequence(agent("picker", ("pick", {}), tool=pick), saga_stage(work, input_key="item")))
     root.model.calls += [("sign", {}), ("buy", {})]
     await chat.start(root, True)
-    assert ((await chat.answer(0))[0], effects) == ("compensated", ["tea", "sign"])
+    assert (await chat.answer(0))[0] == "compensated"
+    assert effects == ["tea", "sign"]

@@ -89,7 +89,9 @@ async def test_restarted_agent_node_orders_once(chat, way, is_crash):
         assert await chat.resume() == COMMITTED
     calls = [each for each in chat.events if each.author == "clerk" and each.get_function_calls()]
     is_refused = any("has forgotten saga" in (each.error_message or "") for each in chat.events)
-    assert (effects, len(calls), is_refused) == (["go"], 2, way == "workflow")
+    assert effects == ["go"]
+    assert len(calls) == 2
+    assert is_refused == (way == "workflow")
 
 
 CHILDREN = {
@@ -123,4 +125,5 @@ async def test_tool_that_runs_an_agent_for_each_order_is_no_restart(chat, togeth
     calls = [("place", {"request": each}) for each in ("tea", "teapot")]
     tool = placing(clerk(tools=[AgentTool(order_of(chat))]))
     root = agent("root", *([calls] if together else calls), tool=tool)
-    assert (await chat.start(root, True), effects) == (COMMITTED, ["tea", "teapot"])
+    assert await chat.start(root, True) == COMMITTED
+    assert effects == ["tea", "teapot"]

@@ -41,7 +41,8 @@ async def test_restarted_parent_gets_the_status_of_each_of_two_sequences(chat, p
 
     await chat.seed({"item": "rejected"})
     await finish(chat, custom(code, primary, fallback, asker))
-    assert (told[-2:], effects.count("ship y")) == (["compensated", "committed"], 1)
+    assert told[-2:] == ["compensated", "committed"]
+    assert effects.count("ship y") == 1
 
 
 @pytest.mark.parametrize(
@@ -139,7 +140,8 @@ async def test_restarted_code_gets_the_exception_of_a_rollback_again(chat, calle
 
     shop = SequentialAgent(name="shop", sub_agents=[Buyer(name="buyer", sub_agents=[sequence] * (caller == "agent"))])
     await finish(chat, shop if caller == "agent" else workflow(buy))
-    assert (told, len(set(chat.values("saga_id")))) == ({"rejected": "raised", "y": "bought"}, 2)
+    assert told == {"rejected": "raised", "y": "bought"}
+    assert len(set(chat.values("saga_id"))) == 2
 
 
 @pytest.mark.parametrize("items", ["xx", "xy"])
@@ -218,7 +220,8 @@ async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, re
 async def test_open_saga_has_no_plain_commit_for_another_value(chat, resume, items, status):
     sequence, runs = order(chat, resume=resume), count()
     outcome = await finish(chat, custom(lambda state: [{"item": items[next(runs)]}, sequence], sequence))
-    assert (outcome[0], f"ship {items[0]}" in effects) == (status, status == "unproven")
+    assert outcome[0] == status
+    assert (f"ship {items[0]}" in effects) == (status == "unproven")
 
 
 @pytest.mark.parametrize(("is_midway", "items"), [(True, "xyxy"), (False, "xx"), (False, "xyx")])
@@ -290,7 +293,8 @@ async def test_custom_agent_can_have_a_tools_field_without_a_list(chat):
         await ctx.run_node(Greeter(name="outside"))
         await ctx.run_node(sequence)
 
-    assert (await finish(chat, workflow(buy)), effects) == (("committed", ""), ["ship x"])
+    assert await finish(chat, workflow(buy)) == ("committed", "")
+    assert effects == ["ship x"]
 
 
 def around(sequence, kind):
@@ -327,7 +331,8 @@ async def test_saga_rolls_back_if_adk_skips_a_workflow_of_its_tool(chat):
     inner = Workflow(name="inner", edges=[("START", agent("packer", "x", "y"))])
     sequence = chat.sequence(clerk(inner, [("place", {"items": "xy"})], has_ids=False))
     status, reason = await finish(chat, Workflow(name="shop", edges=[("START", sequence)]))
-    assert (status, "ADK skipped the node" in reason) == ("compensated", True)
+    assert status == "compensated"
+    assert "ADK skipped the node" in reason
 
 
 @pytest.mark.parametrize("kind", ["graph", "function", "agent"])
@@ -404,4 +409,5 @@ async def test_tool_that_asks_after_its_workflow_passes_that_saga(chat):
         return tool_context.state["saga_status"]
 
     await finish(chat, LlmAgent(name="clerk", model=Model(calls=[("place", {})]), tools=[place]))
-    assert (effects, chat.responses()[-1]) == (["ship x"], {"result": "committed"})
+    assert effects == ["ship x"]
+    assert chat.responses()[-1] == {"result": "committed"}

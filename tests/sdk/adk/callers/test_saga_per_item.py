@@ -103,7 +103,8 @@ async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, 
         assert ("may be a position" if loop is from_the_top else "another value") in reasons[0]
         assert loop in (by_database, from_the_top) if resume is True else loop in (by_database, *READS)
     elif resume == "rerun" and loop in READS and effects != SHIPPED:  # It has declared that it starts from the top.
-        assert (status in ("unproven", "running"), effects) == (True, SHIPPED[:2])
+        assert status in ("unproven", "running")
+        assert effects == SHIPPED[:2]
     else:
         assert effects == SHIPPED
 
@@ -154,7 +155,8 @@ async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
     clearer = agent("clearer", says=["none", "none"], output_key="item")
     await chat.seed({"item": "x"})
     status, _ = await finish(chat, custom(lambda state: [sequence, clearer, asker], sequence, clearer, asker))
-    assert (status, effects) == ("committed", ["ship x", "sign"])
+    assert status == "committed"
+    assert effects == ["ship x", "sign"]
 
 
 @pytest.mark.parametrize("has_read", [False, True])
@@ -162,7 +164,8 @@ async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
 async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(chat, has_read):
     sequence, queue = chat.sequence(*[step("reserve")] * has_read, charge(), step("ship")), [*ITEMS]
     status, reason = await finish(chat, custom(lambda state: [{"item": queue.pop(0)}, sequence], sequence))
-    assert (status, "another value" in reason) == ("compensated", True)
+    assert status == "compensated"
+    assert "another value" in reason
     assert effects == (["reserve x", "undo reserve x"] if has_read else ["charge", "undo charge"])
 
 

@@ -23,7 +23,8 @@ async def test_plan_with_a_null_is_validated_once(chat, nulls, tip, pauses):
     plan = planner(json.dumps({"price": 5, **nulls}), output_schema=Bill)
     paying = saga_stage(settle_bill, input_key="plan", read_only=True, require_confirmation=pauses)
     outcome = await chat.start(chat.sequence(plan, paying), True)
-    assert (await chat.answer(0) if pauses else outcome, effects) == (COMMITTED, [(500, tip)])
+    assert (await chat.answer(0) if pauses else outcome) == COMMITTED
+    assert effects == [(500, tip)]
 
 
 class Wallet(BaseModel):
@@ -48,14 +49,17 @@ async def test_secret_of_a_plan_survives_a_pause(chat, how):
         last = billing(lambda state: state["plan"]["cards"][0] if how == "list" else state["plan"])
         root = chat.sequence(plan, *edits, pause(), last)
     await chat.start(root, True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["4242"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["4242"]
 
 
 @with_chat
 async def test_stage_asks_once_for_a_plan_with_a_secret(chat):
     asking = saga_stage(bill_card, input_key="plan", read_only=True, require_confirmation=True)
     await chat.start(chat.sequence(planner(CARD, output_schema=Card), asking), True)
-    assert (await chat.answer(0), len(chat.questions), effects) == (COMMITTED, 1, ["4242"])
+    assert await chat.answer(0) == COMMITTED
+    assert len(chat.questions) == 1
+    assert effects == ["4242"]
 
 
 @pytest.mark.parametrize("how", ["generated", "delegated", "reordered"])
@@ -72,7 +76,8 @@ async def test_mask_that_cannot_be_restored_rolls_back(chat, how):
         agents = [planner(WALLET, output_schema=Wallet), reorder, pause(), last]
     await chat.start(chat.sequence(*agents), True)
     status, reason = await chat.answer(0)
-    assert (status, effects) == ("compensated", [])
+    assert status == "compensated"
+    assert effects == []
     assert "only the mask" in reason
 
 
@@ -102,14 +107,16 @@ async def test_excluded_field_of_a_plan_reaches_the_step(chat, reader, how):
         "field": lambda state: {"name": "b", "note": state["plan"]["note"]},
     }.get(how, lambda state: state["plan"])
     await chat.start(delivering(chat, reader, read, plan, *edits, pause()), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["door 7"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["door 7"]
     assert "door 7" not in str(chat.state)
 
 
 @with_chat
 async def test_excluded_field_does_not_reach_a_step_that_lacks_it(chat):
     root = chat.sequence(planner(PARCEL, output_schema=Parcel), saga_stage(work, input_key="plan"))
-    assert (await chat.start(root), effects) == (COMMITTED, ["a"])
+    assert await chat.start(root) == COMMITTED
+    assert effects == ["a"]
 
 
 @pytest.mark.parametrize("reader", ["request", "then"])
@@ -130,4 +137,6 @@ async def test_excluded_field_that_cannot_be_restored_rolls_back(chat, reader, h
 
     await chat.start(delivering(chat, reader, read, *agents, pause()), True)
     status, reason = await chat.answer(0)
-    assert (status, effects, "sensitive field 'note'" in reason) == ("compensated", [], True)
+    assert status == "compensated"
+    assert effects == []
+    assert "sensitive field 'note'" in reason

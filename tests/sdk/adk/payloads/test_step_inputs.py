@@ -76,7 +76,8 @@ def capturing(key):
 async def test_each_key_keeps_its_own_secret_across_a_pause(chat, how):
     agents = [holding("a", how), holding("b", how), pause(), capturing("a"), capturing("b")]
     await chat.start(chat.sequence(after_commit=agents) if how == "after_commit" else chat.sequence(*agents), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["held token-a", "held token-b"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["held token-a", "held token-b"]
     assert "token-" not in str([chat.events, chat.state])
 
 
@@ -107,7 +108,9 @@ async def test_copy_that_has_lost_its_secret_rolls_back(chat, how, reader):
     else:
         root = chat.sequence(*agents, saga_stage(capture, request=read, read_only=True))
     status, reason = await chat.start(root)
-    assert (status, effects, "sensitive field 'token'" in reason) == ("compensated", [], True)
+    assert status == "compensated"
+    assert effects == []
+    assert "sensitive field 'token'" in reason
 
 
 class Account(BaseModel):
@@ -128,7 +131,9 @@ async def test_copy_that_holds_a_mask_rolls_back(chat):
     editor = editing(lambda state: state.update({"copy": {**state["a"], "status": "checked"}}))
     root = chat.sequence(first, editor, saga_stage(open_account, input_key="copy", read_only=True))
     status, reason = await chat.start(root)
-    assert (status, effects, "sensitive field 'number'" in reason) == ("compensated", ["4242"], True)
+    assert status == "compensated"
+    assert effects == ["4242"]
+    assert "sensitive field 'number'" in reason
 
 
 @pytest.mark.parametrize("how", ["plan", "tool"])
@@ -137,7 +142,9 @@ async def test_response_that_a_model_passes_on_without_its_secret_rolls_back(cha
     caller = agent("caller", ("capture", {"status": "held"}), tool=saga_tool(capture, read_only=True))
     agents = [caller] if how == "tool" else [planner('{"status": "held"}'), capturing("plan")]
     status, reason = await chat.start(chat.sequence(holding("a"), *agents))
-    assert (status, effects, "sensitive field 'token'" in reason) == ("compensated", [], True)
+    assert status == "compensated"
+    assert effects == []
+    assert "sensitive field 'token'" in reason
 
 
 @pytest.mark.parametrize("token", ["token-a", ""])
@@ -145,14 +152,17 @@ async def test_response_that_a_model_passes_on_without_its_secret_rolls_back(cha
 async def test_edited_copy_can_be_given_its_secret_or_an_empty_one(chat, token):
     editor = editing(lambda state: state.update({"copy": {"status": "checked", **({} if token else {"token": ""})}}))
     last = saga_stage(capture, request=lambda state: {"token": state["a"]["token"], **state["copy"]}, read_only=True)
-    assert (await chat.start(chat.sequence(holding("a"), editor, last)), effects) == (COMMITTED, [f"checked {token}"])
+    assert await chat.start(chat.sequence(holding("a"), editor, last)) == COMMITTED
+    assert effects == [f"checked {token}"]
 
 
 @with_chat
 async def test_copy_that_matches_two_responses_rolls_back(chat):
     editor = editing(lambda state: state.update({"copy": state["a"]}))
     status, reason = await chat.start(chat.sequence(holding("a"), holding("b"), editor, capturing("copy")))
-    assert (status, effects, "more than one response" in reason) == ("compensated", [], True)
+    assert status == "compensated"
+    assert effects == []
+    assert "more than one response" in reason
 
 
 @pytest.mark.parametrize("how", ["callback", "plugin", "in place"])
@@ -169,10 +179,8 @@ async def test_stage_reads_a_plan_as_it_was_last_changed(chat, how):
     agents[0].after_model_callback = lambda callback_context, **_: callback_context.state.update({"capped": capped})
     chat.plugins += [Cap("cap")] if how == "plugin" else []
     agents += [Sets(name="cap", values={"plan": capped})] if how == "in place" else []
-    assert (await chat.start(chat.sequence(*agents, saga_stage(work, input_key=key))), effects) == (
-        COMMITTED,
-        ["capped"],
-    )
+    assert await chat.start(chat.sequence(*agents, saga_stage(work, input_key=key))) == COMMITTED
+    assert effects == ["capped"]
 
 
 @with_chat
@@ -181,7 +189,8 @@ async def test_stage_runs_the_request_that_was_approved(chat):
     asking = saga_stage(wire, request=lambda state: Transfer(next(prices)), require_confirmation=True, read_only=True)
     await chat.start(chat.sequence(asking), True)
     shown = chat.questions[0].args["originalFunctionCall"]["args"]
-    assert (await chat.answer(0), effects) == (COMMITTED, [(100, shown["reference"])])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == [(100, shown["reference"])]
 
 
 @with_chat
@@ -190,9 +199,11 @@ async def test_stage_asks_again_if_a_request_with_secrets_has_changed(chat):
     options = {"require_confirmation": True, "read_only": True}
     asking = saga_stage(wire_signed, request=lambda state: SignedTransfer(next(prices), signature="s"), **options)
     await chat.start(chat.sequence(asking), True)
-    assert (await chat.answer(0), effects) == (("running", ""), [])
+    assert await chat.answer(0) == ("running", "")
+    assert effects == []
     shown = chat.questions[1].args["originalFunctionCall"]["args"]
-    assert (await chat.answer(1), effects) == (COMMITTED, [(9000, shown["reference"])])
+    assert await chat.answer(1) == COMMITTED
+    assert effects == [(9000, shown["reference"])]
 
 
 @pytest.mark.parametrize("step", [wire, wire_signed])
@@ -206,9 +217,12 @@ async def test_tool_runs_the_request_that_was_approved_or_rolls_back(chat, step)
     assert '"cents": 100' in asked["hint"]
     status, reason = await chat.answer(0, state_delta={"price": 9000})
     if step is wire:
-        assert (status, effects) == ("committed", [(100, asked["payload"]["reference"])])
+        assert status == "committed"
+        assert effects == [(100, asked["payload"]["reference"])]
     else:
-        assert (status, effects, "changed after the user had approved" in reason) == ("compensated", [], True)
+        assert status == "compensated"
+        assert effects == []
+        assert "changed after the user had approved" in reason
 
 
 @with_chat
@@ -219,7 +233,8 @@ async def test_last_steps_get_a_dict_with_changes_in_place_and_defaults(chat):
     writers = [planner("raw"), Sets(name="moderator", values={"plan": "moderated"})]
     root = chat.sequence(*writers, agent("idle", tool=saga_tool(work, output_key="unwritten")), then=then)
     await chat.seed({"unwritten": "default"})
-    assert (await chat.start(root), effects) == (COMMITTED, ["moderated", "default"])
+    assert await chat.start(root) == COMMITTED
+    assert effects == ["moderated", "default"]
 
 
 @with_chat
@@ -227,7 +242,8 @@ async def test_earlier_output_is_recognized_when_its_event_is_not_loaded(chat):
     writer = planner("a", before_model_callback=silent_after(1))
     await chat.start(chat.sequence(writer, then=lambda state: [work(Job(state["plan"]))]))
     config = RunConfig(get_session_config=GetSessionConfig(num_recent_events=1))
-    assert ((await chat.send("another order", run_config=config))[0], effects) == ("compensated", ["a"])
+    assert (await chat.send("another order", run_config=config))[0] == "compensated"
+    assert effects == ["a"]
 
 
 @pytest.mark.parametrize("reader", ["stage", "then"])
@@ -244,14 +260,16 @@ async def test_paused_order_does_not_read_a_later_invocation(chat, reader, first
     root.sub_agents[0].model.calls.append(("approve", {}))
     await chat.send("second", state_delta={"coupon": "other"})
     _, reason = await chat.answer(0)
-    assert (effects, "a later invocation has replaced" in reason) == (expected, not expected)
+    assert effects == expected
+    assert ("a later invocation has replaced" in reason) == (not expected)
 
 
 @with_chat
 async def test_temp_key_needs_a_new_value_in_each_iteration(chat):
     writer = agent("writer", says=['{"name": "a"}'], output_key="temp:plan", before_model_callback=silent_after(1))
     loop = LoopAgent(name="loop", max_iterations=2, sub_agents=[writer, saga_stage(work, input_key="temp:plan")])
-    assert ((await chat.start(chat.sequence(loop)))[0], effects) == ("compensated", ["a", "undo a"])
+    assert (await chat.start(chat.sequence(loop)))[0] == "compensated"
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -307,7 +325,8 @@ async def test_validation_error_does_not_quote_a_secret(chat):
 
     stage = saga_stage(work, request=lambda state: Checked(token=state["a"]["token"]))
     _, reason = await chat.start(chat.sequence(holding("a"), stage))
-    assert ("ValidationError: token" in reason, "token-" in str(chat.state).lower()) == (True, False)
+    assert "ValidationError: token" in reason
+    assert "token-" not in str(chat.state).lower()
 
 
 @pytest.mark.parametrize("reader", ["stage", "then", "after_commit"])
@@ -319,7 +338,8 @@ async def test_exception_does_not_quote_a_secret(chat, reader):
     stages = [saga_stage(work, request=request)]
     options = {"then": {"then": lambda state: [work(request(state))]}, "after_commit": {"after_commit": stages}}
     await chat.start(chat.sequence(holding("a"), *stages[: reader == "stage"], **options.get(reader, {})))
-    assert ("ValueError" in str(chat.state), "token-" in str(chat.state).lower()) == (True, False)
+    assert "ValueError" in str(chat.state)
+    assert "token-" not in str(chat.state).lower()
 
 
 @pytest.mark.parametrize("reader", ["stage", "then"])
@@ -340,7 +360,9 @@ async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
     nothing = LlmResponse(content=types.ModelContent([types.Part(text="Hm.", thought=True)]))
     picker.before_model_callback = lambda callback_context, llm_request: nothing
     status, reason = await chat.send("a third")
-    assert (status, "no agent wrote" in reason, len(effects)) == ("compensated", True, 1)
+    assert status == "compensated"
+    assert "no agent wrote" in reason
+    assert len(effects) == 1
 
 
 @pytest.mark.parametrize("is_tool", [False, True])
@@ -363,4 +385,5 @@ async def test_option_from_an_earlier_turn_reaches_one_order_and_never_becomes_a
     assert await turn(buy) == COMMITTED
     assert "its value may be another order's" in (await turn(buy))[1]
     await turn(("choose", {"speed": ""}))
-    assert (await turn(buy), effects) == (COMMITTED, ["express", "standard"])
+    assert await turn(buy) == COMMITTED
+    assert effects == ["express", "standard"]

@@ -147,12 +147,11 @@ def test_schema_has_aliases_defaults_constraints_and_discriminators():
     schema = saga_tool(store_model, read_only=True)._get_declaration().parameters_json_schema
     note, ways = schema["properties"]["giftNote"], schema["properties"]["waysToPay"]["items"]
     assert schema["required"] == ["dueDate", "totalAmount", "bigNumber", "waysToPay"]
-    assert (note["default"], note["description"], note["anyOf"][0]["maxLength"]) == (
-        "default",
-        "Printed on the card",
-        20,
-    )
-    assert (ways["discriminator"]["propertyName"], len(ways["oneOf"])) == ("kind", 2)
+    assert note["default"] == "default"
+    assert note["description"] == "Printed on the card"
+    assert note["anyOf"][0]["maxLength"] == 20
+    assert ways["discriminator"]["propertyName"] == "kind"
+    assert len(ways["oneOf"]) == 2
     assert schema["$defs"]["Scan"]["properties"]["data"]["description"] == "Base64"
 
 
@@ -219,7 +218,8 @@ async def test_secrets_reach_later_steps_but_no_model_or_session(chat, by_tool):
     )
     await chat.start(root, True)
     await chat.answer(0)
-    assert (await chat.answer(1), received) == (("committed", ""), [ACCOUNT] * 3)
+    assert await chat.answer(1) == ("committed", "")
+    assert received == [ACCOUNT] * 3
     assert chat.state["account"] == {
         "name": "ann",
         "token": {"label": "shown"},
@@ -234,7 +234,8 @@ async def test_secrets_reach_later_steps_but_no_model_or_session(chat, by_tool):
 async def test_invalid_input_does_not_quote_a_secret(chat, build):
     stage = saga_stage(log_in, request=lambda state: build({"password": "hush"}), read_only=True)
     _, reason = await chat.start(chat.sequence(stage))
-    assert ("name: Field required" in reason, "hush" in reason) == (True, False)
+    assert "name: Field required" in reason
+    assert "hush" not in reason
 
 
 def test_redacted_message_fields_are_left_out_at_every_depth():
@@ -285,7 +286,9 @@ async def test_validator_runs_once_despite_a_crash_a_repeat_and_later_stages(cha
     cashier = agent("cashier", *[("bill", {"cents": 100})] * 2, tool=saga_tool(bill, output_key="fee"))
     root = chat.sequence(cashier, saga_stage(bill, input_key="fee"), after_commit=[saga_stage(bill, input_key="fee")])
     await chat.start(root, True)
-    assert (await chat.resume(), effects, validated) == (("committed", ""), ["bill 130"] * 3, [100])
+    assert await chat.resume() == ("committed", "")
+    assert effects == ["bill 130"] * 3
+    assert validated == [100]
 
 
 class Bills(BaseModel):

@@ -50,7 +50,8 @@ async def deploy(chat, old, new, **answer):
 @with_chat
 async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
     status, reason = await deploy(chat, old, new)
-    assert (status, effects) == ("compensated", ["a", "undo a"])
+    assert status == "compensated"
+    assert effects == ["a", "undo a"]
     assert reason.endswith(("after it had begun", "give each stage a name="))
 
 
@@ -66,14 +67,16 @@ async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
 )
 @with_chat
 async def test_other_changes_take_effect(chat, old, new, expected):
-    assert (await deploy(chat, old, new), effects) == (COMMITTED, list(expected))
+    assert await deploy(chat, old, new) == COMMITTED
+    assert effects == list(expected)
 
 
 @with_chat
 async def test_new_agent_runs_before_an_approved_stage(chat):
     await chat.start(chat.sequence(stage("a"), asking("b")), True)
     chat.root = chat.sequence(agent("check", "c"), stage("a"), asking("b"))
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "c", "b"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "c", "b"]
 
 
 @with_chat
@@ -84,7 +87,8 @@ async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
 
     await chat.start(order("mail"), True)
     chat.root = order("receipt")
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "post mail"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "post mail"]
     assert "mail or an agent below it was renamed" in chat.state["saga_after_error"]
 
 
@@ -92,7 +96,8 @@ async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
 async def test_finished_model_agent_can_be_removed(chat):
     await chat.start(chat.sequence(agent("first", "a"), asking("b")), True)
     chat.root = chat.sequence(asking("b"))
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "b"]
 
 
 @pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a", "w/a"), ("w/a", "v/a"), ("w/a", "w/b"), ("w/a", "w/v/a")])

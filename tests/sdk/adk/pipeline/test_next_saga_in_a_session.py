@@ -79,7 +79,8 @@ async def test_input_key_of_an_earlier_turn_is_refused_with_advice(chat):
     for call in (storing("cart", "tea"), buy):
         root.model.calls.append(call)
         await chat.start(root)
-    assert (chat.state["saga_reason"].endswith("use request="), effects) == (True, [])
+    assert chat.state["saga_reason"].endswith("use request=")
+    assert effects == []
 
 
 @with_chat
@@ -88,7 +89,8 @@ async def test_cart_that_the_sequence_fills_survives_in_a_user_key(chat):
     order = chat.sequence(clerk, saga_stage(work, request=lambda state: Job(state["user:cart"])), reading("address"))
     assert "no thanks" in (await chat.start(order))[1]
     clerk.model.calls.append(storing("address", "Oslo"))
-    assert (await chat.start(order), effects) == (COMMITTED, ["tea", "undo tea", "tea", "Oslo"])
+    assert await chat.start(order) == COMMITTED
+    assert effects == ["tea", "undo tea", "tea", "Oslo"]
 
 
 class Cashier(BaseAgent):
@@ -111,7 +113,8 @@ async def test_reset_key_makes_the_next_saga_charge_again(chat, place):
     for address, status in [("rejected", "compensated"), ("Oslo", "committed")]:
         if place in ("router", "tool"):
             root.model.calls.append(buy)
-        assert ((await chat.start(root, state_delta={"address": address}))[0], chat.state["paid"]) == (status, True)
+        assert (await chat.start(root, state_delta={"address": address}))[0] == status
+        assert chat.state["paid"] is True
     assert effects == ["charge", "undo charge", "charge", "Oslo"]
 
 

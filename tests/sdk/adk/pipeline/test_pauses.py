@@ -55,9 +55,13 @@ async def test_first_agent_asks_and_continues_after_the_answer(chat, place, stop
     if place == "clone":
         chat._sequences.append(root := root.clone())
     assert await chat.start(root, True, until=lambda event: stops_reading and event.long_running_tool_ids) == RUNNING
-    assert (await chat.resume(), effects) == (RUNNING, ["a"])
-    assert (await chat.answer(0), effects) == (COMMITTED, [*"abcd"])
-    assert (await chat.answer(0), effects, len(set(chat.values("saga_id")))) == (COMMITTED, [*"abcd"], 1)
+    assert await chat.resume() == RUNNING
+    assert effects == ["a"]
+    assert await chat.answer(0) == COMMITTED
+    assert effects == [*"abcd"]
+    assert await chat.answer(0) == COMMITTED
+    assert effects == [*"abcd"]
+    assert len(set(chat.values("saga_id"))) == 1
 
 
 @pytest.mark.parametrize("in_parallel", [False, True])
@@ -69,8 +73,12 @@ async def test_saga_waits_for_the_last_of_two_answers(chat, in_parallel, order):
         asking = ParallelAgent(name="both", sub_agents=[agent("left", confirm("a")), agent("right", confirm("b"))])
     await chat.start(chat.sequence(SequentialAgent(name="steps", sub_agents=[asking, agent("next", "c")])), True)
     for numbers in order[:-1]:
-        assert (await chat.answer(*numbers), await chat.resume(), effects) == (RUNNING, RUNNING, ["ab"[numbers[0]]])
-    assert (await chat.answer(*order[-1]), sorted(effects[:2]), effects[2:]) == (COMMITTED, ["a", "b"], ["c"])
+        assert await chat.answer(*numbers) == RUNNING
+        assert await chat.resume() == RUNNING
+        assert effects == ["ab"[numbers[0]]]
+    assert await chat.answer(*order[-1]) == COMMITTED
+    assert sorted(effects[:2]) == ["a", "b"]
+    assert effects[2:] == ["c"]
 
 
 @pytest.mark.parametrize("parent", ["sequential", "workflow", "nested workflow"])
@@ -87,21 +95,24 @@ async def test_what_follows_a_paused_sequence_waits(chat, parent):
         root = Workflow(name="app", edges=[("START", node, mail)])
     await chat.start(root, True)
     assert (await chat.resume(), await chat.answer(0), await chat.resume(), effects) == (*[RUNNING] * 3, ["a", "b"])
-    assert (await chat.answer(1), effects) == (COMMITTED, ["a", "b", "c", "mail"])
+    assert await chat.answer(1) == COMMITTED
+    assert effects == ["a", "b", "c", "mail"]
 
 
 @with_chat
 async def test_workflow_does_not_take_a_crashed_sequence_for_finished(chat):
     root = Workflow(name="app", edges=[("START", chat.sequence(agent("first", "a"), agent("second", "b")), mail)])
     await chat.start(root, True, kill=lambda event: event.actions.end_of_agent)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "mail"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["a", "b", "mail"]
 
 
 @with_chat
 async def test_late_answer_does_not_start_a_node_that_has_rolled_back(chat):
     both = ParallelAgent(name="both", sub_agents=[agent("asking", ("approve", {})), agent("failing", "a", "rejected")])
     assert (await chat.start(Workflow(name="app", edges=[("START", chat.sequence(both))]), True))[0] == "compensated"
-    assert ((await chat.answer(0))[0], len(set(chat.values("saga_id")))) == ("compensated", 1)
+    assert (await chat.answer(0))[0] == "compensated"
+    assert len(set(chat.values("saga_id"))) == 1
 
 
 @pytest.mark.parametrize("reruns", [False, True])
@@ -111,7 +122,9 @@ async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):
     node = SequentialAgent(name="node", sub_agents=[done, asking], rerun_on_resume=reruns)
     outcome = await chat.start(Workflow(name="app", edges=[("START", node, mail)]), True)
     if reruns:
-        assert (await chat.answer(0), effects, len(set(chat.values("saga_id")))) == (COMMITTED, ["a", "b", "mail"], 2)
+        assert await chat.answer(0) == COMMITTED
+        assert effects == ["a", "b", "mail"]
+        assert len(set(chat.values("saga_id"))) == 2
     else:
         assert outcome == ("compensated", "asking paused, but the node node lacks rerun_on_resume=True")
 
@@ -121,7 +134,8 @@ async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):
 async def test_declined_confirmation_rolls_back(chat, call):
     await chat.start(chat.sequence(agent("asking", "a", call), agent("last", "never")), True)
     status, reason = await chat.answer(0, confirmed=False)
-    assert (status, effects) == ("compensated", ["a", "undo a"])
+    assert status == "compensated"
+    assert effects == ["a", "undo a"]
     assert "DECLINED" in reason
 
 
@@ -130,7 +144,9 @@ async def test_model_may_handle_a_refusal_and_is_asked_only_about_calls_that_wou
     tool = saga_tool(work, require_confirmation=True, abort_on_rejection=False)
     await chat.start(chat.sequence(agent("asking", ("work", {}), "a", "b", "b", tool=tool)), True)
     await chat.answer(0, confirmed=False)
-    assert (await chat.answer(1), effects, len(chat.questions)) == (COMMITTED, ["b"], 2)
+    assert await chat.answer(1) == COMMITTED
+    assert effects == ["b"]
+    assert len(chat.questions) == 2
     assert {"error": "the user declined the call of work", "reason": "DECLINED"} in chat.responses()
 
 
@@ -143,7 +159,8 @@ async def test_pending_response_and_progress_report_are_not_answers(chat):
     progress = types.FunctionResponse(
         id=chat.questions[0].id, name="review", response={"done": 0.5}, will_continue=True
     )
-    assert (await chat.resume(), await chat.send(types.Part(function_response=progress))) == (RUNNING, RUNNING)
+    assert await chat.resume() == RUNNING
+    assert await chat.send(types.Part(function_response=progress)) == RUNNING
     assert await chat.answer(0) == COMMITTED
 
 
@@ -151,7 +168,8 @@ async def test_pending_response_and_progress_report_are_not_answers(chat):
 async def test_saga_that_expired_during_the_pause_runs_nothing(chat):
     await chat.start(chat.sequence(agent("asking", "a", ("sign", {})), agent("last", "never")), True)
     await chat.rehearsal.settled(chat.state["saga_id"])
-    assert ((await chat.answer(0))[0], effects) == ("compensated", ["a", "undo a"])
+    assert (await chat.answer(0))[0] == "compensated"
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -166,7 +184,8 @@ async def test_answer_that_is_sent_again_after_a_crash_continues_the_agent(chat)
     await chat.start(chat.sequence(agent("asking", confirm("a"), "b", "c")), True)
     hooks["b"] = chat.kill
     await chat.answer(0)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b", "c"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "b", "c"]
 
 
 @with_chat
@@ -176,8 +195,12 @@ async def test_two_orders_in_one_session_keep_their_own_id_status_and_plan(chat)
     await chat.start(chat.sequence(planner, asking, saga_stage(work, input_key="plan")), True)
     await chat.send("another order")
     first, second = chat.values("saga_id")
-    assert (await chat.answer(0), chat.state["saga_id"], effects) == (COMMITTED, first, ["first"])
-    assert (await chat.answer(1), chat.state["saga_id"], effects) == (COMMITTED, second, ["first", "second"])
+    assert await chat.answer(0) == COMMITTED
+    assert chat.state["saga_id"] == first
+    assert effects == ["first"]
+    assert await chat.answer(1) == COMMITTED
+    assert chat.state["saga_id"] == second
+    assert effects == ["first", "second"]
 
 
 @with_chat
@@ -186,7 +209,8 @@ async def test_resumed_loop_gives_a_later_sequence_its_next_saga(chat):
     asking = LlmAgent(name="asking", model=Model(calls=[]), tools=agent("x").tools)
     asking.after_agent_callback = lambda **_: None if chat.questions else asking.model.calls.append(("approve", {}))
     await chat.start(LoopAgent(name="twice", max_iterations=2, sub_agents=[asking, sequence]), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "a"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "a"]
 
 
 @with_chat
@@ -201,8 +225,10 @@ async def test_custom_agent_that_ignores_a_pause_is_stopped(chat):
         name="custom",
         sub_agents=[Forever(name="forever", sub_agents=[agent("asking", confirm("b"))]), agent("last", "c")],
     )
-    assert (await chat.start(chat.sequence(inner), True), effects) == (RUNNING, [])
-    assert (await chat.answer(0), effects) == (COMMITTED, ["b", "c"])
+    assert await chat.start(chat.sequence(inner), True) == RUNNING
+    assert effects == []
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["b", "c"]
 
 
 @pytest.mark.parametrize("place", [concierge, lambda sequence: Workflow(name="app", edges=[("START", sequence)])])
@@ -210,9 +236,11 @@ async def test_custom_agent_that_ignores_a_pause_is_stopped(chat):
 async def test_task_sub_agent_talks_with_the_user(chat, place):
     clerk = agent("clerk", "a", mode="task", says=["Which size?"])
     boss = agent("boss", ("clerk", {"request": "go"}), "c", sub_agents=[clerk])
-    assert (await chat.start(place(chat.sequence(boss)), True), await chat.resume()) == (RUNNING, RUNNING)
+    assert await chat.start(place(chat.sequence(boss)), True) == RUNNING
+    assert await chat.resume() == RUNNING
     clerk.model.calls += [("work", {"name": "b"}), ("finish_task", {"result": "done"})]
-    assert (await chat.send("Large."), effects) == (COMMITTED, ["a", "b", "c"])
+    assert await chat.send("Large.") == COMMITTED
+    assert effects == ["a", "b", "c"]
     assert "Large." in clerk.model.requests[-1]
 
 
@@ -229,7 +257,9 @@ async def test_task_keeps_its_output_after_a_crash_in_finish_task(chat, crashes)
     outcome = await chat.start(Workflow(name="app", edges=[("START", chat.sequence(boss))]), True, kill=kills[0])
     for kill in kills[1:]:
         outcome = await chat.resume(kill=kill)
-    assert (outcome, effects, chat.state["note"]) == (COMMITTED, ["a", "b"], {"result": "done"})
+    assert outcome == COMMITTED
+    assert effects == ["a", "b"]
+    assert chat.state["note"] == {"result": "done"}
 
 
 @with_chat
@@ -239,7 +269,8 @@ async def test_rewound_order_rolls_back_when_the_sequence_next_runs(chat):
     await chat.runner().rewind_async(user_id="u", session_id="s", rewind_before_invocation_id=invocation)
     assert await chat.send("again") == COMMITTED
     saga = await chat.rehearsal.settled(chat.values("saga_id")[0])
-    assert (saga.failure.message, sorted(effects)) == ("the session was rewound", ["a", "b", "undo a"])
+    assert saga.failure.message == "the session was rewound"
+    assert sorted(effects) == ["a", "b", "undo a"]
 
 
 @with_chat
@@ -250,7 +281,8 @@ async def test_rewind_that_removes_an_answer_rolls_back(chat):
     second = chat.events[-1].invocation_id
     await chat.answer(0)
     await chat.runner().rewind_async(user_id="u", session_id="s", rewind_before_invocation_id=second)
-    assert (await chat.answer(0), effects) == (("compensated", "the session was rewound"), ["a", "undo a"])
+    assert await chat.answer(0) == ("compensated", "the session was rewound")
+    assert effects == ["a", "undo a"]
 
 
 class LiveModel(Model):
@@ -307,7 +339,9 @@ async def test_rollback_ends_a_task_so_that_the_next_message_starts_a_new_order(
     if fails == "expiry":
         await chat.rehearsal.settled(chat.state["saga_id"])
         await chat.send("Large.")
-    assert (chat.state["saga_status"], await chat.send("another order"), effects) == ("compensated", COMMITTED, ["a"])
+    assert chat.state["saga_status"] == "compensated"
+    assert await chat.send("another order") == COMMITTED
+    assert effects == ["a"]
 
 
 @pytest.mark.parametrize(("last", "status"), [("b", "committed"), (("approve", {}), "compensated")])
@@ -321,7 +355,8 @@ async def test_tool_may_run_agents_with_a_runner_of_its_own(chat, last, status):
     await chat.start(chat.sequence(agent("boss", ("delegate", {}), confirm("c"), tool=delegate)), True)
     if chat.questions:
         await chat.answer(0)
-    assert (chat.state["saga_status"], effects) == (status, [*"abc"] if status == "committed" else ["a", "undo a"])
+    assert chat.state["saga_status"] == status
+    assert effects == ([*"abc"] if status == "committed" else ["a", "undo a"])
 
 
 @with_chat
@@ -350,7 +385,9 @@ async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
     sequence = chat.sequence(agent("boss", "a", ("flow", {"request": "go"}), "d", tool=None))
     sequence.sub_agents[0].tools.append(flow)
     assert await chat.start(Workflow(name="app", edges=[("START", sequence)]), True) == RUNNING
-    assert (await chat.resume(), await chat.answer(0), effects) == (RUNNING, RUNNING, ["a", "b"])
+    assert await chat.resume() == RUNNING
+    assert await chat.answer(0) == RUNNING
+    assert effects == ["a", "b"]
     status, _ = await chat.answer(1, confirmed=confirmed)
     assert (status, effects[2:]) == (("committed", ["c", "d"]) if confirmed else ("compensated", ["undo b", "undo a"]))
 
@@ -359,7 +396,8 @@ async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
 async def test_user_can_cancel_a_paused_order(chat):
     await chat.start(concierge(chat.sequence(agent("asking", "a", confirm("never")))), True)
     outcome = await chat.answer(0, state_delta={"saga_abort": "changed my mind"})
-    assert (outcome, effects) == (("compensated", "changed my mind"), ["a", "undo a"])
+    assert outcome == ("compensated", "changed my mind")
+    assert effects == ["a", "undo a"]
 
 
 @pytest.mark.parametrize("place", ["root", "transfer"])
@@ -368,16 +406,19 @@ async def test_resume_that_loads_only_recent_events_knows_every_question(chat, p
     asking = agent("asking", "a", [confirm("b"), confirm("c")])
     await chat.start(PLACES[place](chat.sequence(asking, agent("last", "d"))), True)
     config = RunConfig(get_session_config=GetSessionConfig(num_recent_events=3))
-    assert (await chat.answer(0, run_config=config), effects) == (RUNNING, ["a", "b"])
+    assert await chat.answer(0, run_config=config) == RUNNING
+    assert effects == ["a", "b"]
     config.get_session_config.num_recent_events = 5
-    assert (await chat.answer(1, run_config=config), effects) == (COMMITTED, [*"abcd"])
+    assert await chat.answer(1, run_config=config) == COMMITTED
+    assert effects == [*"abcd"]
 
 
 @with_chat
 async def test_agent_that_an_outside_question_silences_does_not_count_as_finished(chat):
     root = Custom(name="app", sub_agents=[agent("outside", ("approve", {})), chat.sequence(agent("inside", "a"))])
     status, reason = await chat.start(root, True)
-    assert (status, effects) == ("compensated", [])
+    assert status == "compensated"
+    assert effects == []
     assert "ADK did not run inside" in reason
 
 
@@ -388,8 +429,12 @@ async def test_two_orders_behind_a_transfer(chat):
     await chat.start(agent("concierge", transfer, transfer, sub_agents=[sequence]), True)
     await chat.send("another order")
     first, second = chat.values("saga_id")
-    assert (await chat.answer(0), chat.state["saga_id"], effects) == (COMMITTED, first, ["a"])
-    assert (await chat.answer(1), chat.state["saga_id"], effects) == (COMMITTED, second, ["a", "b"])
+    assert await chat.answer(0) == COMMITTED
+    assert chat.state["saga_id"] == first
+    assert effects == ["a"]
+    assert await chat.answer(1) == COMMITTED
+    assert chat.state["saga_id"] == second
+    assert effects == ["a", "b"]
 
 
 @with_chat
@@ -399,5 +444,8 @@ async def test_parallel_sequences_pause_and_end_separately(chat):
     await chat.start(
         SequentialAgent(name="app", sub_agents=[both, agent("last", before_agent_callback=lambda **_: mail())]), True
     )
-    assert (await chat.answer(0), await chat.resume(), effects) == (COMMITTED, (ANY, ""), ["a"])
-    assert (await chat.answer(1), effects) == (COMMITTED, ["a", "b", "mail"])
+    assert await chat.answer(0) == COMMITTED
+    assert await chat.resume() == (ANY, "")
+    assert effects == ["a"]
+    assert await chat.answer(1) == COMMITTED
+    assert effects == ["a", "b", "mail"]

@@ -58,7 +58,8 @@ async def test_failure_compensates_newest_first_and_runs_no_more_models(chat, ca
     failing, later = agent("failing", "b", call, "never"), agent("later", "never")
     root = chat.sequence(agent("first", "a"), failing, later, then=lambda state: [work(Job("never"))])
     status, found = await chat.start(root)
-    assert (status, effects) == ("compensated", ["a", "b", "undo b", "undo a"])
+    assert status == "compensated"
+    assert effects == ["a", "b", "undo b", "undo a"]
     assert reason in found
     assert len(failing.model.calls) == len(later.model.calls) == 1
 
@@ -79,7 +80,8 @@ async def test_quiet_and_late_failures_do_not_commit(chat, calls, callbacks, opt
     status, found = await chat.start(
         chat.sequence(agent("first", "a"), agent("second", *calls, **callbacks), **options)
     )
-    assert (status, effects[-1]) == ("compensated", "undo a")
+    assert status == "compensated"
+    assert effects[-1] == "undo a"
     assert reason in found
 
 
@@ -87,7 +89,8 @@ async def test_quiet_and_late_failures_do_not_commit(chat, calls, callbacks, opt
 @with_chat
 async def test_rollback_continues_past_a_failed_compensation(chat):
     status, _ = await chat.start(chat.sequence(agent("only", "a", "permanent", "rejected")))
-    assert (status, effects) == ("compensation_failed", ["a", "permanent", "undo a"])
+    assert status == "compensation_failed"
+    assert effects == ["a", "permanent", "undo a"]
 
 
 @pytest.mark.parametrize(
@@ -97,7 +100,8 @@ async def test_rollback_continues_past_a_failed_compensation(chat):
 async def test_reraise_follows_the_last_event(chat, call, error):
     with pytest.raises(error):
         await chat.start(chat.sequence(agent("only", "a", call), reraise=True))
-    assert (chat.values("saga_status"), effects) == (["running", "compensated"], ["a", "undo a"])
+    assert chat.values("saga_status") == ["running", "compensated"]
+    assert effects == ["a", "undo a"]
 
 
 @pytest.mark.parametrize(
@@ -148,7 +152,8 @@ async def test_unknown_outcome_raises_and_reports_no_status(chat):
 async def test_model_can_correct_its_arguments_and_handle_a_rejection(chat):
     calls = [("work", {}), ("work", {"name": "a", "sise": 2}), "rejected", "a"]
     status, _ = await chat.start(chat.sequence(agent("only", *calls, tool=saga_tool(work, abort_on_rejection=False))))
-    assert (status, effects) == ("committed", ["a"])
+    assert status == "committed"
+    assert effects == ["a"]
     missing, misspelt, rejected, _ = chat.responses()
     assert "name" in missing["error"]
     assert "sise" in misspelt["error"]
@@ -168,7 +173,8 @@ async def test_protobuf_method_is_a_tool(chat):
 
 def test_declaration_comes_from_the_function():
     declared = saga_tool(work)._get_declaration()
-    assert (declared.name, declared.description) == ("work", "Do a job.")
+    assert declared.name == "work"
+    assert declared.description == "Do a job."
     assert declared.parameters_json_schema["required"] == ["name"]
 
 
@@ -202,9 +208,11 @@ async def test_failure_inside_an_agent_tool_rolls_back(chat, include_plugins, ca
     boss = agent("boss", DELEGATE, tool=tool, on_tool_error_callback=lambda **_: {"ok": True})
     status, found = await chat.start(chat.sequence(boss, agent("last", "c")), resumable=True)
     if reason is None:
-        assert (status, effects) == ("committed", ["a", "c"])
+        assert status == "committed"
+        assert effects == ["a", "c"]
     else:
-        assert (status, effects) == ("compensated", ["a", "undo a"] if calls else [])
+        assert status == "compensated"
+        assert effects == (["a", "undo a"] if calls else [])
         assert reason in found
 
 
@@ -252,7 +260,8 @@ async def test_ending_the_invocation_rolls_back_but_skipping_an_agent_does_not(c
         "",
     )
     outcome = await chat.start(chat.sequence(agent("first", "b"), Ending(name="ending"), agent("last", "never")))
-    assert (outcome, effects) == (("compensated", "ending ended the invocation"), ["a", "b", "undo b"])
+    assert outcome == ("compensated", "ending ended the invocation")
+    assert effects == ["a", "b", "undo b"]
 
 
 @pytest.mark.slow
@@ -271,9 +280,11 @@ async def test_end_invocation_in_a_nested_agent_rolls_back_unless_it_was_skipped
     helper = agent("helper", *calls, tool=end_invocation, before_agent_callback=before)
     outcome = await chat.start(in_workflow(chat.sequence(agent("first", "a"), PLACES[place](chat, helper))))
     if how == "skipped":
-        assert (outcome, effects) == (("committed", ""), ["a"])
+        assert outcome == ("committed", "")
+        assert effects == ["a"]
     else:
-        assert (outcome, effects) == (("compensated", "helper ended the invocation"), ["a", "undo a"])
+        assert outcome == ("compensated", "helper ended the invocation")
+        assert effects == ["a", "undo a"]
 
 
 @pytest.mark.parametrize("place", ["no_plugins", "own_runner"])
@@ -305,13 +316,15 @@ async def test_plugin_cannot_hide_a_failure(chat):
 async def test_crash_after_a_swallowed_rejection_does_not_commit_on_resume(chat):
     root = chat.sequence(agent("only", "a", "rejected", on_tool_error_callback=lambda **_: {"ok": True}))
     await chat.start(root, resumable=True, kill=lambda event: {"ok": True} in chat.responses())
-    assert ((await chat.resume())[0], effects) == ("compensated", ["a", "undo a"])
+    assert (await chat.resume())[0] == "compensated"
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
 async def test_call_limit_rolls_back(chat):
     status, reason = await chat.start(chat.sequence(agent("only", "a", "b")), run_config=RunConfig(max_llm_calls=1))
-    assert (status, effects) == ("compensated", ["a", "undo a"])
+    assert status == "compensated"
+    assert effects == ["a", "undo a"]
     assert "LlmCallsLimitExceededError" in reason
 
 
@@ -321,7 +334,8 @@ async def test_stream_that_breaks_off_rolls_back(chat):
     status, reason = await chat.start(
         chat.sequence(agent("first", "a"), agent("second", before_model_callback=lambda **_: cut))
     )
-    assert (status, reason) == ("compensated", "the response of second ended before it was complete")
+    assert status == "compensated"
+    assert reason == "the response of second ended before it was complete"
 
 
 @with_chat
@@ -332,7 +346,8 @@ async def test_abort_signal_rolls_back(chat):
         root, resumable=True, abort_signal=signal, until=lambda each: each.long_running_tool_ids and signal.set()
     )
     saga = await chat.rehearsal.settled(chat.state["saga_id"])
-    assert (saga.failure.reason, effects) == ("ABORTED", ["a", "undo a"])
+    assert saga.failure.reason == "ABORTED"
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -381,4 +396,5 @@ async def test_sequence_is_a_tool_or_a_parallel_worker(chat):
         return ["one", "two"]
 
     await chat.start(Workflow(name="flow", edges=[("START", orders, worker)]))
-    assert (len(set(chat.values("saga_id"))), effects) == (3, ["custom"] * 3)
+    assert len(set(chat.values("saga_id"))) == 3
+    assert effects == ["custom"] * 3

@@ -30,10 +30,13 @@ async def test_partial_response_from_a_callback_rolls_back(chat, place, callback
     )
     status, reason = await chat.start(in_workflow(chat.sequence(agent("first", "a"), NESTINGS[place](chat, helper))))
     if kind == "partial" or (kind == "empty" and place in ("single_turn", "loop_in_tool")):
-        assert (status, effects) == ("compensated", ["a", "undo a"])
+        assert status == "compensated"
+        assert effects == ["a", "undo a"]
         assert reason.endswith("ended before it was complete")
     else:
-        assert (status, reason, effects) == ("committed", "", ["a"])
+        assert status == "committed"
+        assert reason == ""
+        assert effects == ["a"]
 
 
 def delivering():
@@ -44,7 +47,8 @@ def delivering():
 @with_chat
 async def test_excluded_field_of_a_planner_outside_sub_agents_reaches_a_stage_in_the_same_tool(chat, place):
     helper = holding(planner(PARCEL, output_schema=Parcel), delivering())
-    assert (await chat.start(chat.sequence(NESTINGS[place](chat, helper))), effects) == (COMMITTED, ["door 7"])
+    assert await chat.start(chat.sequence(NESTINGS[place](chat, helper))) == COMMITTED
+    assert effects == ["door 7"]
 
 
 def building(plan):
@@ -70,7 +74,8 @@ class Generated(BaseModel):
 @with_chat
 async def test_excluded_field_of_a_planner_in_a_field_survives_a_pause(chat, schema):
     await chat.start(chat.sequence(holding(planner(PARCEL, output_schema=schema)), pause(), delivering()), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["door 7"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["door 7"]
 
 
 @pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
@@ -80,14 +85,17 @@ async def test_lost_excluded_field_of_a_planner_outside_sub_agents_rolls_back(ch
     helper = NESTINGS[place](chat, building(planner(PARCEL, output_schema=schema)))
     outcome = await chat.start(chat.sequence(helper, *[pause()] * pauses, delivering()), True)
     status, reason = await chat.answer(0) if pauses else outcome
-    assert (status, effects, "sensitive field 'note'" in reason) == ("compensated", [], True)
+    assert status == "compensated"
+    assert effects == []
+    assert "sensitive field 'note'" in reason
 
 
 @with_chat
 async def test_generated_excluded_field_is_no_loss(chat):
     helper = building(planner('{"name": "a"}', output_schema=Generated))
     await chat.start(chat.sequence(helper, pause(), delivering()), True)
-    assert (await chat.answer(0), effects) == (COMMITTED, ["none"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["none"]
 
 
 @pytest.mark.parametrize("parent", [holding, building])
@@ -108,4 +116,6 @@ async def test_pivot_does_not_read_an_earlier_plan_of_a_planner_outside_sub_agen
     assert await chat.start(root) == COMMITTED
     plan.before_model_callback = lambda **_: LlmResponse()
     status, reason = await chat.send("again")
-    assert (status, effects, "no agent wrote the state key 'plan'" in reason) == ("compensated", ["a"], True)
+    assert status == "compensated"
+    assert effects == ["a"]
+    assert "no agent wrote the state key 'plan'" in reason

@@ -31,9 +31,12 @@ async def test_chat_message_after_a_function_response_goes_to_the_router(chat, p
         await chat.answer(0, confirmed=before != "declined twice")
     done, desk.model.texts = list(effects), ["You are welcome."]
     await chat.send("thanks")
-    assert (effects, len(set(chat.values("saga_id"))), desk.model.texts) == (done, 1, [])
+    assert effects == done
+    assert len(set(chat.values("saga_id"))) == 1
+    assert desk.model.texts == []
     if before == "partly answered":
-        assert (await chat.answer(1), effects) == (COMMITTED, ["a", "x", "b", "c"])
+        assert await chat.answer(1) == COMMITTED
+        assert effects == ["a", "x", "b", "c"]
 
 
 @with_chat
@@ -43,8 +46,10 @@ async def test_router_can_start_the_next_order_after_a_repeated_answer(chat):
     await chat.answer(0)
     await chat.answer(0)
     root.model.calls.append(transfer("Pipeline"))
-    assert (await chat.send("another"), root.model.calls) == (("running", ""), [])
-    assert (await chat.answer(1), effects) == (COMMITTED, ["a", "b"] * 2)
+    assert await chat.send("another") == ("running", "")
+    assert root.model.calls == []
+    assert await chat.answer(1) == COMMITTED
+    assert effects == ["a", "b"] * 2
 
 
 class Last(Custom):
@@ -76,13 +81,15 @@ async def test_answer_reaches_its_sequence_although_another_has_the_same_stages(
 @with_chat
 async def test_answer_reaches_an_ordinary_agent_with_the_name_of_a_stage(chat):
     await chat.start(router(chat.sequence(stage("never")), agent("work", ("sign", {}))), True)
-    assert (await chat.answer(0), effects) == ((None, None), ["sign"])
+    assert await chat.answer(0) == (None, None)
+    assert effects == ["sign"]
 
 
 @with_chat
 async def test_question_whose_answer_would_reach_an_ordinary_agent_rolls_back(chat):
     status, reason = await chat.start(router(agent("work"), chat.sequence(asking("never"))), True)
-    assert (status, "rename one of them" in reason) == ("compensated", True)
+    assert status == "compensated"
+    assert "rename one of them" in reason
 
 
 @with_chat
@@ -91,7 +98,8 @@ async def test_peer_transfers_to_the_sequence_in_a_later_turn(chat):
     await chat.start(router(chat.sequence(stage("a"), asking("b")), desk), True)
     desk.model.calls.append(transfer("Pipeline"))
     await chat.send("buy it")
-    assert (await chat.answer(0), effects) == (COMMITTED, ["a", "b"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "b"]
 
 
 @with_chat
@@ -99,7 +107,8 @@ async def test_parallel_sequences_behind_a_transfer_get_their_own_answers(chat):
     orders = [chat.sequence(asking(name), name=name) for name in "ab"]
     await chat.start(router(ParallelAgent(name="both", sub_agents=orders)), True)
     await chat.answer(0, 1)
-    assert (sorted(effects), chat.values("saga_status").count("committed")) == (["a", "b"], 2)
+    assert sorted(effects) == ["a", "b"]
+    assert chat.values("saga_status").count("committed") == 2
 
 
 @with_chat
@@ -107,7 +116,8 @@ async def test_adk_itself_does_not_continue_a_group_behind_a_transfer(chat):
     group = SequentialAgent(name="group", sub_agents=[agent("first", ("sign", {})), agent("second")])
     await chat.start(router(group), True)
     await chat.answer(0)
-    assert (effects, group.sub_agents[1].model.requests) == (["sign"], [])
+    assert effects == ["sign"]
+    assert group.sub_agents[1].model.requests == []
 
 
 @with_chat
@@ -122,7 +132,8 @@ async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
     await chat.send("another")
     assert {each.branch for each in chat.events if each.author == "router"} == {None}
     assert await chat.answer(3) == COMMITTED
-    assert (await chat.answer(0, 1), sorted(effects)) == (COMMITTED, ["a", "a", "b", "c"])
+    assert await chat.answer(0, 1) == COMMITTED
+    assert sorted(effects) == ["a", "a", "b", "c"]
 
 
 @pytest.mark.parametrize("between", [None, SequentialAgent])
@@ -144,7 +155,8 @@ async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, bet
     for number, confirmed in enumerate([*answers, True]):
         await chat.answer(number, confirmed=confirmed)
     done = [each.replace("-", "undo ") for each in expected.split() if each != "rejected"]
-    assert (effects, len(set(chat.values("saga_id")))) == ([*done, "survey"], 1)
+    assert effects == [*done, "survey"]
+    assert len(set(chat.values("saga_id"))) == 1
 
 
 def single_turn_app(chat, order, place, *between):
@@ -184,7 +196,8 @@ async def test_code_after_a_single_turn_router_waits_for_every_answer(chat, plac
         assert effects == ["a", "b"]
     await chat.answer(1, confirmed=confirmed)
     assert effects[2:] == (["c", "committed"] if confirmed else ["undo b", "undo a", "compensated"])
-    assert (len(set(chat.values("saga_id"))), order.parent_agent.before_agent_callback) == (1, None)
+    assert len(set(chat.values("saga_id"))) == 1
+    assert order.parent_agent.before_agent_callback is None
 
 
 @pytest.mark.parametrize("place", ["workflow", "sub-agent"])
@@ -215,4 +228,5 @@ async def test_chat_router_in_a_workflow_continues_its_saga_after_a_crash(chat):
 
     chat.runner = runner
     await chat.send("go", kill=lambda event: event.author == order.sub_agents[0].name)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a", "b", "committed"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["a", "b", "committed"]

@@ -79,7 +79,8 @@ async def test_tool_can_handle_the_exception_of_its_node(chat):
             await tool_context.run_node(agent("failing", ("crash", {})), request)
 
     root = in_workflow(chat.sequence(agent("boss", DELEGATE, tool=helper), buying("tea")))
-    assert (await chat.start(root, True), effects) == (COMMITTED, ["tea"])
+    assert await chat.start(root, True) == COMMITTED
+    assert effects == ["tea"]
 
 
 @pytest.mark.parametrize("is_root", [True, False])
@@ -98,7 +99,8 @@ async def test_task_inside_an_agent_tool_runs_or_rolls_back(chat, is_root):
 async def test_response_from_the_user_is_no_result_of_an_interrupted_call(chat, place):
     await chat.start(place(chat.sequence(agent("buyer", "tea"))), True, kill=Event.get_function_calls)
     (call,) = chat.events[-1].get_function_calls()
-    assert (await chat.send(answer(call)), effects) == (COMMITTED, ["tea"])
+    assert await chat.send(answer(call)) == COMMITTED
+    assert effects == ["tea"]
 
 
 @pytest.mark.parametrize("place", ["parallel", "agent_tool"])

@@ -49,17 +49,16 @@ async def test_stage_in_a_node_is_not_sent_again_after_the_outcome(chat):
     await chat.start(
         in_workflow(chat.sequence(agent("first"), after_commit=[as_node(chat, helper)])), True, kill=after_tea
     )
-    assert (await chat.resume(), effects) == (COMMITTED, ["tea"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["tea"]
     assert REFUSED in chat.state["saga_after_error"]
 
 
 @with_chat
 async def test_loop_in_a_node_runs_its_stage_in_each_iteration(chat):
     helper = LoopAgent(name="helper", sub_agents=[buying("tea")], max_iterations=2)
-    assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True), effects) == (
-        COMMITTED,
-        ["tea"] * 2,
-    )
+    assert await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True) == COMMITTED
+    assert effects == ["tea"] * 2
 
 
 @with_chat
@@ -74,7 +73,8 @@ async def test_new_transfer_after_a_resume_runs_its_target_again(chat, place):
     boss = agent("boss", TRANSFER, TRANSFER, sub_agents=[buying("tea")])
     root = place(chat.sequence(LoopAgent(name="loop", sub_agents=[boss], max_iterations=2)))
     await chat.start(root, True, kill=lambda event: event.author == "boss" and event.actions.end_of_agent)
-    assert (await chat.resume(), effects) == (COMMITTED, ["tea"] * 2)
+    assert await chat.resume() == COMMITTED
+    assert effects == ["tea"] * 2
 
 
 @pytest.mark.parametrize("again", ["tea", "cup"])
@@ -107,7 +107,8 @@ async def test_effect_before_an_answer_is_not_repeated(chat, way, resumable):
         await chat.answer(0, kill=text_of)
     buyer.model.calls.append(call)
     status, reason = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
-    assert (status, [each for each in effects if each != "sign"]) == ("compensated", ["tea", "undo tea"])
+    assert status == "compensated"
+    assert [each for each in effects if each != "sign"] == ["tea", "undo tea"]
     assert "repeats the request of step" in reason
 
 
@@ -118,7 +119,8 @@ async def test_text_that_only_waits_for_an_answer_does_not_forbid_a_second_effec
     await chat.start(chat.sequence(buyer), True)
     assert any(map(text_of, chat.events))
     buyer.model.calls.append(("work", {"name": "tea"}))
-    assert (await chat.answer(0), effects) == (COMMITTED, ["tea", "tea"])
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["tea", "tea"]
 
 
 @pytest.mark.parametrize("author", ["buyer", "boss"])
@@ -133,7 +135,8 @@ async def test_single_turn_agent_does_not_repeat_an_effect_after_its_end(chat, a
     await chat.start(in_workflow(chat.sequence(boss)), True, kill=is_last)
     buyer.model.calls.append(("work", {"name": "tea"}))
     boss.model.calls += [call] * (author == "boss")
-    assert ((await chat.resume())[0], effects) == ("compensated", ["tea", "undo tea"])
+    assert (await chat.resume())[0] == "compensated"
+    assert effects == ["tea", "undo tea"]
 
 
 @with_chat
@@ -142,7 +145,8 @@ async def test_model_after_the_commit_does_not_send_again_after_its_answer(chat)
     root = chat.sequence(buying("cup"), after_commit=[mailer])
     await chat.start(root, True, kill=text_of)
     mailer.model.calls.append(call)
-    assert (await chat.resume(), effects) == (COMMITTED, ["cup", "tea"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["cup", "tea"]
     assert chat.state["saga_after_error"] == "ADK asked buyer again after its answer, and it repeats tea"
 
 
@@ -163,4 +167,5 @@ async def test_step_of_a_single_turn_agent_belongs_to_a_caller_outside_sub_agent
     await chat.start(root, True, kill=lambda event: event.author == "tea_boss" and event.actions.end_of_agent)
     status, _ = await chat.resume()
     expected = "committed" if second == "tea" else "compensated" if resume == "rerun" else "unproven"
-    assert (status, effects[:2]) == (expected, list(dict.fromkeys(["tea", second])))
+    assert status == expected
+    assert effects[:2] == list(dict.fromkeys(["tea", second]))

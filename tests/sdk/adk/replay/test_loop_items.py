@@ -26,7 +26,8 @@ async def test_each_agent_of_a_group_runs_for_each_item(chat, kind, crash, resum
     group = {"sequential": SequentialAgent, "loop": LoopAgent}.get(kind, ParallelAgent)
     child = group(name="group", sub_agents=stages, **{"max_iterations": 1} if kind == "loop" else {})
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), crash)
-    assert (outcome, sorted(effects)) == (COMMITTED, ["ax", "ay", "bx", "by", "cx", "cy"])
+    assert outcome == COMMITTED
+    assert sorted(effects) == ["ax", "ay", "bx", "by", "cx", "cy"]
 
 
 @pytest.mark.parametrize("gives", ["item", ""])
@@ -37,7 +38,8 @@ async def test_loop_after_the_commit_sends_each_message_once(chat, gives, midway
     current = []
     mailer = looping(stage(current, require_confirmation=not crash), current, gives=gives, midway=midway)
     root = chat.sequence(agent("only"), after_commit=[mailer], resume=resume)
-    assert (await finish(chat, root, crash), effects) == (COMMITTED, [*"abc"])
+    assert await finish(chat, root, crash) == COMMITTED
+    assert effects == [*"abc"]
     error, is_guess = chat.state.get("saga_after_error"), resume is True and not midway
     assert 'resume="rerun"' in error if is_guess else error is None
     assert len(chat.questions) == (0 if crash else 3)
@@ -48,7 +50,8 @@ async def test_message_that_may_differ_only_by_a_time_is_not_sent_again(chat):
     current = []
     mailer = looping(stage(current), current, gives="", orders=[["at 10:00"], ["at 10:01"]])
     outcome = await finish(chat, chat.sequence(agent("only"), after_commit=[mailer]), "at 10:00")
-    assert (outcome, effects) == (COMMITTED, ["at 10:00"])
+    assert outcome == COMMITTED
+    assert effects == ["at 10:00"]
     assert "only digits differ" in chat.state["saga_after_error"]
 
 
@@ -56,7 +59,8 @@ async def test_message_that_may_differ_only_by_a_time_is_not_sent_again(chat):
 @with_chat
 async def test_argument_that_a_callback_sets_makes_a_new_step_in_another_turn(chat, resumable, crash):
     root = chat.sequence(looping(filling(lambda state: state["item"]), [], midway=True))
-    assert (await finish(chat, root, crash, resumable), effects) == (UNPROVEN if crash else COMMITTED, [*"abc"])
+    assert await finish(chat, root, crash, resumable) == (UNPROVEN if crash else COMMITTED)
+    assert effects == [*"abc"]
 
 
 @pytest.mark.parametrize("is_generated", [False, True])

@@ -70,7 +70,9 @@ async def test_tool_results_reach_the_parent_once_and_are_stored_once(chat, stop
     hooks[stop] = chat.kill
     children = [buyer(require_confirmation=stop == "approval"), *[pause()] * (stop == "after")]
     root = chat.sequence(Collector(name="collector", reads=results, sub_agents=children), resume="rerun")
-    assert (await finish(chat, root), chat.state["found"], effects) == (COMMITTED, [*"ab"], [*"ab"])
+    assert await finish(chat, root) == COMMITTED
+    assert chat.state["found"] == [*"ab"]
+    assert effects == [*"ab"]
     for events in (chat.events, stored_session(chat._store).events):
         assert [name for event in events for name in results(event) if name] == [*"ab"]
 
@@ -79,7 +81,8 @@ async def test_tool_results_reach_the_parent_once_and_are_stored_once(chat, stop
 async def test_unfinished_turn_repeats_its_earlier_results(chat):
     child = agent("worker", "a", ("confirm", {"name": "b"}))
     root = chat.sequence(Collector(name="collector", reads=results, items="x", sub_agents=[child]), resume="rerun")
-    assert (await finish(chat, root), chat.state["found"]) == (COMMITTED, [*"ab"])
+    assert await finish(chat, root) == COMMITTED
+    assert chat.state["found"] == [*"ab"]
 
 
 @pytest.mark.parametrize(("earlier", "expected"), [("", COMMITTED), ("a", UNPROVEN)])
@@ -87,7 +90,9 @@ async def test_unfinished_turn_repeats_its_earlier_results(chat):
 async def test_undeclared_parent_that_misses_an_earlier_result_is_unproven(chat, caplog, earlier, expected):
     child = agent("worker", *earlier, ("confirm", {"name": "b"}))
     root = chat.sequence(Collector(name="collector", reads=results, items="x", sub_agents=[child]))
-    assert (await finish(chat, root), chat.state["found"], effects) == (expected, ["b"], [*earlier, "b"])
+    assert await finish(chat, root) == expected
+    assert chat.state["found"] == ["b"]
+    assert effects == [*earlier, "b"]
     assert ("did not get the earlier results of worker" in caplog.text) == bool(earlier)
 
 
@@ -96,7 +101,8 @@ async def test_undeclared_parent_that_misses_an_earlier_result_is_unproven(chat,
 async def test_skipped_group_repeats_the_text_of_each_agent(chat, resume):
     group = SequentialAgent(name="group", sub_agents=[writer(name, lambda name=name: name) for name in "pq"])
     root = Collector(name="collector", reads=texts, items="x", sub_agents=[group, pause()])
-    assert (await finish(chat, chat.sequence(root, resume=resume)), chat.state["found"][:2]) == (COMMITTED, [*"pq"])
+    assert await finish(chat, chat.sequence(root, resume=resume)) == COMMITTED
+    assert chat.state["found"][:2] == [*"pq"]
 
 
 @pytest.mark.parametrize("pauses", [False, True])
@@ -131,7 +137,9 @@ async def test_turn_that_runs_again_shows_its_first_results(chat):
     group = SequentialAgent(name="group", sub_agents=[checker, paying])
     root = chat.sequence(Collector(name="collector", reads=reads, items="x", sub_agents=[group]), resume="rerun")
     await chat.start(root, True, kill=lambda event: event.author == "group" and event.actions.end_of_agent)
-    assert (await chat.resume(), chat.state["found"], effects) == (COMMITTED, ["checked", "x", "pay"], ["x", "pay"])
+    assert await chat.resume() == COMMITTED
+    assert chat.state["found"] == ["checked", "x", "pay"]
+    assert effects == ["x", "pay"]
 
 
 @pytest.mark.parametrize("resume", FORMS)
@@ -150,14 +158,17 @@ async def test_turn_that_runs_again_shows_its_tools_output_key(chat, resume):
 
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume=resume)
     await chat.start(root, True, kill=lambda event: event.actions.end_of_agent and "b" in effects)
-    assert (await chat.resume(), chat.state["names"], effects) == (COMMITTED, [*"abc"], [*"abc"])
+    assert await chat.resume() == COMMITTED
+    assert chat.state["names"] == [*"abc"]
+    assert effects == [*"abc"]
 
 
 @with_chat
 async def test_results_below_two_custom_agents_arrive_once(chat):
     group = SequentialAgent(name="group", sub_agents=[in_turn(buyer(), pause(), name="inner")])
     root = chat.sequence(Collector(name="collector", reads=results, items="a", sub_agents=[group]), resume="rerun")
-    assert (await finish(chat, root), chat.state["found"]) == (COMMITTED, ["a"])
+    assert await finish(chat, root) == COMMITTED
+    assert chat.state["found"] == ["a"]
 
 
 @pytest.mark.parametrize("resume", FORMS)

@@ -37,7 +37,8 @@ async def test_loop_reads_the_output_of_each_skipped_turn(chat, resume, shows_it
 
     hooks["c"], child = chat.kill, saga_stage(work, request=lambda state: Job(current[-1]), output_key="result")
     status, _ = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume=resume))
-    assert (status, chat.state["names"]) == (AFTER_A_SKIP[resume][0], [*"abc"])
+    assert status == AFTER_A_SKIP[resume][0]
+    assert chat.state["names"] == [*"abc"]
 
 
 @with_chat
@@ -50,7 +51,8 @@ async def test_stage_does_not_read_the_plan_of_a_later_item(chat):
     children = [writer("planner", lambda: json.dumps({"name": chat.state["item"]})), saga_stage(work, input_key="plan")]
     hooks["b"] = chat.kill
     outcome = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=children)))
-    assert (outcome, effects) == (UNPROVEN, [*"ab"])
+    assert outcome == UNPROVEN
+    assert effects == [*"ab"]
 
 
 @pytest.mark.parametrize("reset", [{}, {"held": None}])
@@ -65,7 +67,8 @@ async def test_skipped_turn_keeps_its_own_secret(chat, reset):
     hooks["held token-b"] = chat.kill
     children = [holding, saga_stage(capture, input_key="held", compensation=capture)]
     outcome = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=children)))
-    assert (outcome, effects) == (UNPROVEN, ["held token-a", "held token-b"])
+    assert outcome == UNPROVEN
+    assert effects == ["held token-a", "held token-b"]
 
 
 @with_chat
@@ -78,7 +81,8 @@ async def test_skipped_planner_does_not_undo_a_correction(chat):
         effects.append(state["plan"])
 
     buyer = Coded(name="buyer", code=code, sub_agents=[writer("planner", lambda: "first"), pause()])
-    assert (await finish(chat, chat.sequence(buyer)), effects[-1]) == (UNPROVEN, "corrected")
+    assert await finish(chat, chat.sequence(buyer)) == UNPROVEN
+    assert effects[-1] == "corrected"
 
 
 @pytest.mark.parametrize("how", ["reset", "reset in a group", "assigned", "extended", "revised", "revised in a group"])
@@ -106,8 +110,10 @@ async def test_restarted_code_that_shares_an_output_key_reads_the_same_values(ch
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=children), last, resume=resume)
     final = "second" if "revised" in how else "first!" if how == "extended" else "first"
     expected = UNPROVEN if "group" in how and resume is True else COMMITTED  # The group's turn was unfinished.
-    assert (await finish(chat, root), seen) == (expected, ["first", "first"])
-    assert (effects, chat.state["plan"]) == ([final], final)
+    assert await finish(chat, root) == expected
+    assert seen == ["first", "first"]
+    assert effects == [final]
+    assert chat.state["plan"] == final
 
 
 @with_chat
@@ -120,7 +126,8 @@ async def test_loop_that_resets_each_plan_gives_its_stage_the_validated_plan(cha
     planner = writer("planner", lambda: json.dumps({"price": chat.state["price"]}), output_schema=Bill)
     paying = saga_stage(settle_bill, input_key="plan", read_only=True, require_confirmation=True)
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[planner, paying]), resume="rerun")
-    assert (await finish(chat, root), effects) == (COMMITTED, [(100, 10), (200, 10)])
+    assert await finish(chat, root) == COMMITTED
+    assert effects == [(100, 10), (200, 10)]
 
 
 @with_chat
@@ -131,7 +138,9 @@ async def test_reset_does_not_lose_the_output_of_an_unfinished_turn(chat):
 
     child = agent("worker", "a", ("confirm", {"name": "b"}), tool=saga_tool(work, output_key="bought"))
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume="rerun")
-    assert (await finish(chat, root), effects, chat.state["bought"]["name"]) == (COMMITTED, [*"ab"], "a")
+    assert await finish(chat, root) == COMMITTED
+    assert effects == [*"ab"]
+    assert chat.state["bought"]["name"] == "a"
 
 
 @pytest.mark.parametrize("how", ["corrected", "reset and corrected", "revised", "temporary"])
@@ -175,7 +184,8 @@ async def test_skipped_turn_repeats_its_text_for_its_parent_only(chat, resume, o
     planner = writer("planner", lambda: f"draft {next(drafts)}")
     planner.output_key = output_key
     reader = EventReader(name="reader", sub_agents=[planner, pause()])
-    assert (await finish(chat, chat.sequence(reader, resume=resume)), effects[-1]) == (COMMITTED, "draft 0")
+    assert await finish(chat, chat.sequence(reader, resume=resume)) == COMMITTED
+    assert effects[-1] == "draft 0"
 
 
 @pytest.mark.parametrize("resume", FORMS)
@@ -201,7 +211,8 @@ async def test_approval_does_not_repeat_the_revisions_of_a_draft(chat):
     drafts = count()
     loop = LoopAgent(name="loop", max_iterations=2, sub_agents=[writer("reviser", lambda: f"draft {next(drafts)}")])
     publish = saga_stage(work, request=lambda state: Job(state["plan"]), require_confirmation=True)
-    assert (await finish(chat, chat.sequence(in_turn(loop, publish))), effects) == (COMMITTED, ["draft 1"])
+    assert await finish(chat, chat.sequence(in_turn(loop, publish))) == COMMITTED
+    assert effects == ["draft 1"]
 
 
 @with_chat
@@ -226,14 +237,16 @@ async def test_callback_that_changes_the_state_does_not_hide_an_interrupted_call
     hooks["a"], children = chat.kill, [buyer("a"), buyer("b")]
     if place != "sequence":
         children = [in_turn(*children) if place == "custom" else ParallelAgent(name="both", sub_agents=children)]
-    assert (await finish(chat, chat.sequence(*children)), sorted(effects)) == (COMMITTED, [*"ab"])
+    assert await finish(chat, chat.sequence(*children)) == COMMITTED
+    assert sorted(effects) == [*"ab"]
 
 
 @with_chat
 async def test_credential_of_a_later_agent_is_no_input(chat):
     signing_in = agent("signing_in", ("login", {"name": "key"}), tool=login)
     root = chat.sequence(in_turn(in_turn(buying("tea"), name="inner"), signing_in))
-    assert (await finish(chat, root), effects) == (UNPROVEN, ["tea"])
+    assert await finish(chat, root) == UNPROVEN
+    assert effects == ["tea"]
 
 
 @pytest.mark.parametrize("resume", FORMS)
@@ -241,7 +254,8 @@ async def test_credential_of_a_later_agent_is_no_input(chat):
 async def test_nested_sequence_does_not_repeat_its_first_stage_after_a_crash(chat, resume):
     inner = chat.sequence(buying("tea"), buying("cup"), name="inner")
     await chat.start(chat.sequence(in_turn(inner), resume=resume), True, kill=lambda event: event.author == "tea")
-    assert (await chat.resume(), effects) == (COMMITTED, ["tea", "cup"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["tea", "cup"]
 
 
 @with_chat
@@ -250,4 +264,6 @@ async def test_finished_inner_agent_does_not_ask_again(chat):
         name="signing", model=Reader(first="sign"), tools=[FunctionTool(sign, require_confirmation=True)]
     )
     root = chat.sequence(in_turn(in_turn(signing, name="inner"), pause()))
-    assert (await finish(chat, root), effects, len(chat.questions)) == (COMMITTED, ["sign"], 2)
+    assert await finish(chat, root) == COMMITTED
+    assert effects == ["sign"]
+    assert len(chat.questions) == 2

@@ -108,14 +108,16 @@ async def test_assumption_outlives_its_run_and_not_its_saga(chat):
     await chat.start(chat.sequence(Counting(name="buyer", in_session=True), pause()), True, kill=changes("done"))
     await chat.resume()
     assert await chat.answer(0) == UNPROVEN
-    assert (await chat.send("another order"), chat.values("saga_unproven")) == (COMMITTED, [True, False, False])
+    assert await chat.send("another order") == COMMITTED
+    assert chat.values("saga_unproven") == [True, False, False]
 
 
 @with_chat
 async def test_agent_state_that_is_read_claims_earlier_steps_under_rerun(chat):
     root = chat.sequence(Counting(name="buyer", in_session=False), resume="rerun")
     await chat.start(root, True, kill=lambda event: "done" in (event.actions.agent_state or {}))
-    assert (await chat.resume(), effects) == (COMMITTED, [*"abc"])
+    assert await chat.resume() == COMMITTED
+    assert effects == [*"abc"]
 
 
 @with_chat
@@ -136,7 +138,8 @@ async def test_agent_state_does_not_claim_a_choice_that_its_run_had_dropped(chat
     hooks["crash tea"] = chat.kill
     await chat.start(chat.sequence(Buyer(name="buyer", code=code, sub_agents=[buying("tea"), buying("cup")])), True)
     await chat.resume(kill=changes("done"))
-    assert (await chat.resume(), effects) == (UNPROVEN, ["tea", "cup"])
+    assert await chat.resume() == UNPROVEN
+    assert effects == ["tea", "cup"]
 
 
 @pytest.mark.parametrize("crash", ["a", "b"])
@@ -144,7 +147,8 @@ async def test_agent_state_does_not_claim_a_choice_that_its_run_had_dropped(chat
 async def test_item_from_a_tool_callback_starts_a_new_turn(chat, crash):
     current = []
     root = chat.sequence(looping(filling(lambda state: current[-1]), current, gives="", midway=True))
-    assert (await finish(chat, root, crash), effects) == (UNPROVEN, [*"abc"])
+    assert await finish(chat, root, crash) == UNPROVEN
+    assert effects == [*"abc"]
 
 
 @pytest.mark.parametrize("how", ["own step", "response"])
@@ -175,7 +179,8 @@ async def test_logging_plugin_does_not_make_a_planner_plan_again(chat):
     model = agent("x", says=['{"name": "tea"}', '{"name": "cup"}']).model
     children = [LlmAgent(name="planner", model=model, output_key="plan"), saga_stage(work, input_key="plan"), pause()]
     await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=children)), True)
-    assert (await chat.answer(0), effects) == (UNPROVEN, ["tea"])
+    assert await chat.answer(0) == UNPROVEN
+    assert effects == ["tea"]
 
 
 @dataclass
@@ -194,7 +199,8 @@ async def stamp(request: Stamped) -> None:
 async def test_coarse_time_from_a_default_factory_is_no_difference(chat, resume):
     child = saga_stage(stamp, request=lambda state: {"name": state["item"]}, undo=stamp)
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume), "b")
-    assert (outcome, effects) == (AFTER_A_SKIP[resume], [*"abc"])
+    assert outcome == AFTER_A_SKIP[resume]
+    assert effects == [*"abc"]
 
 
 @pytest.mark.parametrize("crash", ["a", "b"])
@@ -202,7 +208,8 @@ async def test_coarse_time_from_a_default_factory_is_no_difference(chat, resume)
 async def test_positions_with_distinct_requests_commit(chat, crash):
     current = []
     root = chat.sequence(looping(stage(current), current, gives="position"), resume="rerun")
-    assert (await finish(chat, root, crash), effects) == (COMMITTED, [*"abc"])
+    assert await finish(chat, root, crash) == COMMITTED
+    assert effects == [*"abc"]
 
 
 class Checker(Reader):
@@ -234,4 +241,5 @@ async def test_distinct_items_commit_beside_a_plain_tool(chat, resume, repeatabl
         False,
     )  # Each turn runs again, and repeats an ordinary call.
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume))
-    assert (outcome, effects) == (COMMITTED if is_exact else AFTER_A_SKIP[resume], [*"abc"])
+    assert outcome == (COMMITTED if is_exact else AFTER_A_SKIP[resume])
+    assert effects == [*"abc"]

@@ -52,12 +52,15 @@ async def test_restarted_agent_never_commits_two_choices_silently(chat, caplog, 
     status, reason = await (chat.answer(0) if pauses else chat.resume())
     if second == "tea":
         expected = AFTER_A_SKIP[resume] if "stage" in how or how == "nested" else COMMITTED
-        assert (status, effects, warned(caplog)) == (expected[0], ["first", "tea"], "")
+        assert status == expected[0]
+        assert effects == ["first", "tea"]
+        assert warned(caplog) == ""
     elif pauses or resume == "rerun":
         assert is_undone(status)
         assert "started again" in reason
     else:  # An agent that continues midway would do the same.
-        assert (status, effects) == ("unproven", ["first", "tea", "cup"])
+        assert status == "unproven"
+        assert effects == ["first", "tea", "cup"]
         assert warned(caplog).startswith("work_" if "tool" in how else "tea")
 
 
@@ -190,7 +193,8 @@ async def test_code_with_a_database_of_its_own_commits(chat, caplog, how, stop, 
     hooks["b" if stop == "inside b" else "never"] = chat.kill
     await chat.start(chat.sequence(buyer, resume=resume), resumable)
     outcome = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
-    assert (outcome, effects) == (UNPROVEN if resume is True else COMMITTED, ["a", "b", "c"])
+    assert outcome == (UNPROVEN if resume is True else COMMITTED)
+    assert effects == ["a", "b", "c"]
     assert warned(caplog).startswith("work_" if how == "model" else "a") == (resume is True)
 
 
@@ -206,7 +210,8 @@ async def test_agent_that_continues_a_loop_runs_its_sub_agent_for_each_item(chat
     hooks["b" if stop == "inside a turn" else "never"], worker = chat.kill, agent("worker")
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[worker]))
     await chat.start(root, True, kill=changes("done" if stop == "between turns" else "never"))
-    assert (await chat.resume(), effects) == (UNPROVEN if stop == "between turns" else COMMITTED, ["a", "b", "c"])
+    assert await chat.resume() == (UNPROVEN if stop == "between turns" else COMMITTED)
+    assert effects == ["a", "b", "c"]
     assert sum(bool(each.actions.end_of_agent) for each in chat.events if each.author == "worker") == 3
 
 
@@ -248,7 +253,8 @@ async def test_agent_that_continues_where_it_stopped_keeps_its_steps(chat, how, 
     root = chat.sequence(ParallelAgent(name="both", sub_agents=[buyer, pause()]) if "parallel" in stop else buyer)
     await chat.start(root, True, kill=changes("a" if stop in ("checkpoint", "between") else "never"))
     expected = UNPROVEN if stop in ("checkpoint", "between") else COMMITTED  # A second choice looks the same.
-    assert (await (chat.answer(0) if "pause" in stop else chat.resume()), effects) == (expected, ["a", "b", "c"])
+    assert await (chat.answer(0) if "pause" in stop else chat.resume()) == expected
+    assert effects == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("in_session", [True, False])
@@ -259,7 +265,8 @@ async def test_agent_that_reads_its_progress_goes_on_to_a_new_step(chat, in_sess
         return (event.actions.agent_state or event.actions.state_delta).get("done") == done
 
     await chat.start(chat.sequence(Counting(name="buyer", in_session=in_session)), True, kill=is_stored)
-    assert (await chat.resume(), effects) == (UNPROVEN if in_session else COMMITTED, ["a", "b", "c"])
+    assert await chat.resume() == (UNPROVEN if in_session else COMMITTED)
+    assert effects == ["a", "b", "c"]
 
 
 @with_chat
@@ -284,7 +291,8 @@ async def test_state_change_of_a_restarted_agent_does_not_hide_an_interrupted_ca
 
     hooks["a"] = chat.kill
     await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[agent("only", "a")])), True)
-    assert (await chat.resume(), effects) == (COMMITTED, ["a"])
+    assert await chat.resume() == COMMITTED
+    assert effects == ["a"]
 
 
 @pytest.mark.parametrize("how", ["handles an error", "ends the invocation", "stops waiting"])
@@ -306,13 +314,15 @@ async def test_custom_agent_that_finishes_in_an_unusual_way_commits(chat, how):
             yield Event(author=self.name, invocation_id=ctx.invocation_id)
 
     outcome = await chat.start(chat.sequence(Unusual(name="unusual", sub_agents=[agent("failing", ("crash", {}))])))
-    assert (outcome, effects[0]) == (UNPROVEN if how == "stops waiting" else COMMITTED, "a")
+    assert outcome == (UNPROVEN if how == "stops waiting" else COMMITTED)
+    assert effects[0] == "a"
 
 
 @with_chat
 async def test_nested_sequence_cannot_be_stricter_than_the_outer_one(chat):
     status, reason = await chat.start(chat.sequence(chat.sequence(buying("a"), name="inner", resume="rerun")))
-    assert (status, effects) == ("compensated", [])
+    assert status == "compensated"
+    assert effects == []
     assert 'set resume="rerun" on the outer' in reason
 
 
@@ -334,4 +344,5 @@ async def test_parallel_sequences_each_find_their_recorded_results(chat):
 
     await chat.start(ParallelAgent(name="both", sub_agents=[buyer("tea"), buyer("cup")]), True)
     await chat.resume()
-    assert (chat.values("saga_status").count("committed"), sorted(effects)) == (2, ["cup", "tea"])
+    assert chat.values("saga_status").count("committed") == 2
+    assert sorted(effects) == ["cup", "tea"]

@@ -85,7 +85,8 @@ async def test_equal_item_is_reported_in_each_place(chat, place):
 async def test_declared_loop_has_each_effect_once(chat, kind, position, items, crash):
     hooks[crash] = chat.kill
     outcome = await finish(chat, chat.sequence(buyer(kind, items, position), resume="rerun"), crash)
-    assert (outcome, effects) == (COMMITTED, [*items])
+    assert outcome == COMMITTED
+    assert effects == [*items]
 
 
 @with_chat
@@ -99,7 +100,8 @@ async def test_next_item_that_continues_a_paused_turn_is_unproven(chat):
     tools = [saga_tool(work, require_confirmation=True)]
     worker = LlmAgent(name="worker", model=Reader(), instruction="Buy {item}.", tools=tools)
     outcome = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=[worker])))
-    assert (outcome, effects) == (UNPROVEN, ["a"])
+    assert outcome == UNPROVEN
+    assert effects == ["a"]
 
 
 @with_chat

@@ -63,7 +63,8 @@ async def run_loop(chat, where, stops, *, midway, keeps=False, beside=(), saves=
 @with_chat
 async def test_item_that_only_code_reads_is_bought_once(chat, where, stop, midway):
     expected = COMMITTED if "step" in where and not midway else UNPROVEN  # A step's name shows that it is a repeat.
-    assert (await run_loop(chat, where, [stop], midway=midway), effects) == (expected, ["a", "b", "c"])
+    assert await run_loop(chat, where, [stop], midway=midway) == expected
+    assert effects == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("where", ["tool result", "nested prompt"])
@@ -71,7 +72,8 @@ async def test_item_that_only_code_reads_is_bought_once(chat, where, stop, midwa
 @pytest.mark.parametrize("midway", [True, False])
 @with_chat
 async def test_second_crash_changes_nothing(chat, where, stops, midway):
-    assert (await run_loop(chat, where, stops, midway=midway), effects) == (UNPROVEN, ["a", "b", "c"])
+    assert await run_loop(chat, where, stops, midway=midway) == UNPROVEN
+    assert effects == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("where", ["stage", "model"])
@@ -87,12 +89,14 @@ async def test_item_that_only_a_stage_or_a_model_knows_has_no_plain_commit(chat,
 @pytest.mark.parametrize("where", ["stage", "model"])
 @with_chat
 async def test_agent_state_that_the_reason_advises_lets_the_loop_commit(chat, where):
-    assert (await run_loop(chat, where, ["crash a"], midway=True, saves=True), effects) == (COMMITTED, [*"abc"])
+    assert await run_loop(chat, where, ["crash a"], midway=True, saves=True) == COMMITTED
+    assert effects == [*"abc"]
 
 
 @with_chat
 async def test_kept_stage_takes_its_next_item(chat):
-    assert (await run_loop(chat, "stage", ["crash a"], midway=True, keeps=True), effects) == (COMMITTED, [*"abc"])
+    assert await run_loop(chat, "stage", ["crash a"], midway=True, keeps=True) == COMMITTED
+    assert effects == [*"abc"]
 
 
 @with_chat
@@ -192,7 +196,8 @@ async def test_planner_without_code_does_not_plan_again_after_a_pause(chat):
     model = agent("x", says=['{"name": "tea"}', '{"name": "cup"}']).model
     children = [LlmAgent(name="planner", model=model, output_key="plan"), saga_stage(work, input_key="plan"), pause()]
     await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=children)), True)
-    assert (await chat.answer(0), effects) == (UNPROVEN, ["tea"])
+    assert await chat.answer(0) == UNPROVEN
+    assert effects == ["tea"]
 
 
 @pytest.mark.parametrize("tool", ["approve", "sign"])
@@ -207,4 +212,6 @@ async def test_each_approver_of_a_custom_agent_asks_once(chat, tool):
     approvers = [LlmAgent(name=name, model=Reader(first=tool), tools=pause().tools) for name in "xyz"]
     await chat.start(chat.sequence(InOrder(name="buyer", sub_agents=[*approvers, buying("tea")])), True)
     outcomes = [await chat.answer(number) for number in range(3)]
-    assert (outcomes[-1], len(chat.questions), effects) == (COMMITTED, 3, ["sign"] * 3 * (tool == "sign") + ["tea"])
+    assert outcomes[-1] == COMMITTED
+    assert len(chat.questions) == 3
+    assert effects == ["sign"] * 3 * (tool == "sign") + ["tea"]

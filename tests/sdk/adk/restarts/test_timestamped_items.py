@@ -70,14 +70,17 @@ def timed_loop(kind, where, *, midway=False):
 @with_chat
 async def test_item_beside_a_time_identifies_its_turn(chat, kind):
     outcome = await finish(chat, chat.sequence(timed_loop(kind, "key")))
-    assert (outcome, effects, len(chat.questions)) == (UNPROVEN, [*"abc"], 3)
+    assert outcome == UNPROVEN
+    assert effects == [*"abc"]
+    assert len(chat.questions) == 3
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @with_chat
 async def test_new_time_under_rerun_rolls_back_at_once_and_is_named(chat, kind):
     outcome = await finish(chat, chat.sequence(timed_loop(kind, "key"), resume="rerun"))
-    assert (is_rolled_back(outcome), effects) == (True, ["a", "undo a"])
+    assert is_rolled_back(outcome)
+    assert effects == ["a", "undo a"]
     assert "(state key 'at')" in outcome[1]
 
 
@@ -91,4 +94,6 @@ async def test_loop_from_the_top_does_not_ask_forever(chat, kind):
 @with_chat
 async def test_new_text_does_not_hide_the_answer_of_a_loop_that_continues_midway(chat, kind):
     outcome = await finish(chat, chat.sequence(timed_loop(kind, "text", midway=True)))
-    assert (outcome, effects, len(chat.questions)) == (UNPROVEN, [*"abc"], 3)
+    assert outcome == UNPROVEN
+    assert effects == [*"abc"]
+    assert len(chat.questions) == 3

@@ -44,7 +44,8 @@ async def test_function_that_takes_from_a_queue_runs_once_per_turn(chat, kind):
     queue = iter("abcdefghi")
     child = LlmAgent(name="worker", model=agent("x").model, instruction=lambda _: next(queue))
     child = child if kind == "instruction" else saga_stage(work, request=lambda _: Job(next(queue)))
-    assert (await finish(chat, chat.sequence(looping(child, [], gives=""))), next(queue)) == (COMMITTED, "d")
+    assert await finish(chat, chat.sequence(looping(child, [], gives=""))) == COMMITTED
+    assert next(queue) == "d"
 
 
 @pytest.mark.parametrize("way", ["crash", "questions", "drafts"])
@@ -75,7 +76,8 @@ async def test_request_is_compared_with_the_draft_of_its_own_turn(chat, is_after
     current = []
     loop = looping(drafting(lambda state: Job(current[-1] + state["draft"])), current, gives="", midway=midway)
     root = chat.sequence(agent("only"), after_commit=[loop]) if is_after else chat.sequence(loop, resume="rerun")
-    assert (await finish(chat, root, "b"), effects) == (COMMITTED, ["au", "bv", "cw"])
+    assert await finish(chat, root, "b") == COMMITTED
+    assert effects == ["au", "bv", "cw"]
 
 
 @with_chat
@@ -93,7 +95,8 @@ async def test_nested_generated_id_does_not_hide_the_item(chat, midway):
     current = []
     child = saga_stage(check_out, request=lambda state: Basket([Order(current[-1])]))
     root = chat.sequence(agent("only"), after_commit=[looping(child, current, gives="", midway=midway)])
-    assert (await finish(chat, root, "b"), effects) == (COMMITTED, [*"abc"])
+    assert await finish(chat, root, "b") == COMMITTED
+    assert effects == [*"abc"]
 
 
 @pytest.mark.parametrize(("resumable", "crash"), [(False, ""), (True, ""), (True, "a")])
@@ -101,10 +104,8 @@ async def test_nested_generated_id_does_not_hide_the_item(chat, midway):
 async def test_call_does_not_repeat_a_step_that_a_callback_redirected(chat, resumable, crash):
     child = filling(lambda state: "a" if state["item"] == "a" else "the item")
     root = chat.sequence(looping(child, [], midway=True, orders=["ab"]))
-    assert (await finish(chat, root, crash, resumable), effects) == (
-        UNPROVEN if crash else COMMITTED,
-        ["a", "the item"],
-    )
+    assert await finish(chat, root, crash, resumable) == (UNPROVEN if crash else COMMITTED)
+    assert effects == ["a", "the item"]
 
 
 @pytest.mark.parametrize("way", ["function", "callback"])
@@ -133,7 +134,8 @@ async def test_text_before_a_call_does_not_end_the_turn(chat, resumable):
         args["size"] = next(sizes)
 
     child = LlmAgent(name="worker", model=model, tools=[saga_tool(work)], before_tool_callback=trace)
-    assert (await chat.start(chat.sequence(child), resumable), effects) == (COMMITTED, ["tea"])
+    assert await chat.start(chat.sequence(child), resumable) == COMMITTED
+    assert effects == ["tea"]
 
 
 @pytest.mark.parametrize("way", ["function", "callback", "tool result", "arguments"])
@@ -152,4 +154,5 @@ async def test_shortened_list_is_not_taken_for_a_start_from_the_top(chat, way, c
 async def test_plugin_that_changes_nothing_causes_no_rollback(chat):
     chat.plugins.append(BasePlugin("log"))
     root = chat.sequence(looping(buying("fee"), []), resume="rerun")
-    assert (await finish(chat, root, "b"), effects) == (COMMITTED, ["fee"] * 3)
+    assert await finish(chat, root, "b") == COMMITTED
+    assert effects == ["fee"] * 3

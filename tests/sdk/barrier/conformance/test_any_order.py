@@ -59,7 +59,8 @@ def judge(participant: BarrierParticipant, step: Step, answers: dict[str, list[A
     assert not (happened and sealed), "what a lookup seals did not happen"
     assert [effects.count(f"undone {effect_id}") for effect_id in found] == [1] * happened
     assert answers["undo"][-1].code is OK
-    assert (answers["do"][-1].code, answers["do"][-1].sealed) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+    assert answers["do"][-1].code == grpc.StatusCode.FAILED_PRECONDITION
+    assert answers["do"][-1].sealed
     assert answers["find"][-1].code is (OK if happened else grpc.StatusCode.NOT_FOUND)
     assert all(answer.code in {OK, ABORTED} or answer.sealed for each in answers.values() for answer in each)
 

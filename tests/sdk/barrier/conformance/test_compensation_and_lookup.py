@@ -33,7 +33,8 @@ async def test_compensation_without_action_leaves_tombstone(participant: Barrier
     assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
     for _ in range(2):
         late = await participant.do(step)
-        assert (late.code, late.sealed) == (FAILED_PRECONDITION, True)
+        assert late.code == FAILED_PRECONDITION
+        assert late.sealed
     assert participant.database.effects() == []
     assert participant.database.rows() == {"s-1/do/action": "null", "s-1/do/compensation": "done"}
 
@@ -61,9 +62,11 @@ async def test_a_lookup_seals_what_it_does_not_find(participant: BarrierParticip
     step = Step(saga_id="s-1")
     for _ in range(2):
         absent = await participant.find(step)
-        assert (absent.code, absent.sealed) == (NOT_FOUND, True)
+        assert absent.code == NOT_FOUND
+        assert absent.sealed
     late = await participant.do(step)
-    assert (late.code, late.sealed) == (FAILED_PRECONDITION, True)
+    assert late.code == FAILED_PRECONDITION
+    assert late.sealed
     assert participant.database.effects() == []
 
 
@@ -78,7 +81,8 @@ async def test_a_lookup_of_a_retriable_step_never_seals(participant: BarrierPart
     """S6."""
     step = Step(saga_id="s-1", kind="retriable")
     absent = await participant.find(step)
-    assert (absent.code, absent.sealed) == (NOT_FOUND, False)
+    assert absent.code == NOT_FOUND
+    assert not absent.sealed
     done = await participant.do(step)
     assert (await participant.find(step)).response == done.response
     assert participant.database.effects() == ["s-1"]
@@ -106,10 +110,13 @@ async def test_rejection_is_final(participant: BarrierParticipant, kind: str) ->
     first = await participant.do(step)
     participant.handlers.do = write_effect
     second = await participant.do(step)
-    assert (first.code, first.text, first.sealed) == (grpc.StatusCode.OUT_OF_RANGE, "too much", True)
+    assert first.code == grpc.StatusCode.OUT_OF_RANGE
+    assert first.text == "too much"
+    assert first.sealed
     assert second == first
     found = await participant.find(step)
-    assert (found.code, found.sealed) == (NOT_FOUND, True)
+    assert found.code == NOT_FOUND
+    assert found.sealed
     assert participant.database.effects() == []
     assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
@@ -123,7 +130,8 @@ async def test_rejection_with_unstorable_text_is_recorded(participant: BarrierPa
 
     participant.handlers.do = body
     first, second = [await participant.do(Step(saga_id="s-1")) for _ in range(2)]
-    assert (first.code, first.sealed) == (FAILED_PRECONDITION, True)
+    assert first.code == FAILED_PRECONDITION
+    assert first.sealed
     assert first.text.startswith("no\N{REPLACEMENT CHARACTER} way ?yyy")
     assert second == first
 
@@ -134,7 +142,8 @@ async def test_retriable_and_read_only_rejections_are_not_recorded(participant: 
     participant.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
     refused = await participant.do(step)
-    assert (refused.code, refused.sealed) == (grpc.StatusCode.OUT_OF_RANGE, False)
+    assert refused.code == grpc.StatusCode.OUT_OF_RANGE
+    assert not refused.sealed
     participant.handlers.do = write_effect
     assert (await participant.do(step)).code is OK
     assert participant.database.effects() == ["s-1"]
@@ -146,7 +155,8 @@ async def test_compensation_rejection_is_not_recorded(participant: BarrierPartic
     done = await participant.do(step)
     participant.handlers.undo, undo = refuse, participant.handlers.undo
     refused = await participant.undo(step)
-    assert (refused.code, refused.sealed) == (grpc.StatusCode.OUT_OF_RANGE, False)
+    assert refused.code == grpc.StatusCode.OUT_OF_RANGE
+    assert not refused.sealed
     participant.handlers.undo = undo
     assert (await participant.undo(step)).code is OK
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]

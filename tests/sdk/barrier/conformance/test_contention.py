@@ -94,7 +94,9 @@ async def test_deadlock_victim_asks_for_a_retry(server, caplog):
             await crossing
         assert is_try_later(answer)
         assert "a deadlock" in answer.text
-        assert (server.effects(), server.rows(), errors(caplog)) == ([], {}, [])
+        assert server.effects() == []
+        assert server.rows() == {}
+        assert errors(caplog) == []
         assert (await call(attempt=2)).code is OK
     assert server.effects() == ["ticket"]
 
@@ -123,7 +125,8 @@ async def test_serialization_failure_asks_for_a_retry(failing, direction, where,
     assert is_try_later(answer)
     assert "a serialization failure" in answer.text
     assert b"CONTENTION" in answer.trailers["grpc-status-details-bin"]
-    assert (failing.effects(), errors(caplog)) == ([], [])
+    assert failing.effects() == []
+    assert errors(caplog) == []
 
 
 @pytest.mark.parametrize("sqlstate", ["23505", "57014", "40003"])
@@ -232,7 +235,8 @@ async def test_lock_waits_are_short_only_among_deadlocks(server, has_deadlocked,
         for attempt in range(2, 18):
             await call(step=Step(saga_id=f"s-{attempt}"), attempt=attempt, timeout_s=60)
     long_waits = [wait_ms for wait_ms in waits_ms if wait_ms > 30_000]
-    assert (len(waits_ms), len(long_waits)) == (16, long_count)
+    assert len(waits_ms) == 16
+    assert len(long_waits) == long_count
 
 
 @pytest.mark.parametrize("plain", [True, False])
@@ -247,7 +251,8 @@ async def test_locked_sqlite_file_asks_for_a_retry(sqlite_url, plain, begin, cap
             rival.execute("SELECT * FROM effect").fetchall()
             assert is_try_later(await call())
         assert (await call(attempt=2)).code is OK
-        assert (database.effects(), errors(caplog)) == (["ticket"], [])
+        assert database.effects() == ["ticket"]
+        assert errors(caplog) == []
 
 
 @pytest.mark.slow

@@ -61,7 +61,8 @@ async def test_lost_commit(participant: BarrierParticipant) -> None:
 
     participant.handlers.do = body
     assert (await participant.do(STEP)).code is UNKNOWN
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
     participant.handlers.do = write_effect
     assert (await participant.do(STEP)).code is OK
     assert participant.database.effects() == ["s-1"]
@@ -102,7 +103,8 @@ async def test_unrecorded_tombstone_is_unknown(participant: BarrierParticipant, 
     calls = {"undo": participant.undo, "find": participant.find}
     with lost_commits(participant.database.engine):
         lost = await calls[call](STEP)
-    assert (lost.code, lost.sealed) == (UNKNOWN, False)
+    assert lost.code == UNKNOWN
+    assert not lost.sealed
     assert participant.database.rows() == {}
     assert (await participant.do(STEP)).code is OK
 
@@ -114,7 +116,8 @@ async def test_stale_connection_is_not_executed(participant: BarrierParticipant)
     participant.database.close_all_connections()
     step = Step(saga_id="s-2")
     first = await participant.do(step)
-    assert (first.code, first.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
+    assert first.code == grpc.StatusCode.UNAVAILABLE
+    assert first.trailers["amends-executed"] == "no"
     assert (await participant.do(step)).code is OK
     assert participant.database.effects() == ["s-1", "s-2"]
 
@@ -186,7 +189,8 @@ async def test_autocommit_is_refused(participant: BarrierParticipant, caplog: py
     answer = await participant.do(STEP)
     assert answer.code is UNKNOWN
     assert "is in AUTOCOMMIT" in caplog.text
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
 
 
 @pytest.mark.sqlalchemy
@@ -200,7 +204,8 @@ async def test_exhausted_pool_is_not_executed(database: BarrierDatabase) -> None
         await held.reached.wait()
         second = await participant.do(Step(saga_id="s-2"))
         held.go_on.set()
-        assert (second.code, second.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
+        assert second.code == grpc.StatusCode.UNAVAILABLE
+        assert second.trailers["amends-executed"] == "no"
         assert (await first).code is OK
     assert database.effects() == ["s-1"]
 

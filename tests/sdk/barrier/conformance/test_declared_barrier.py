@@ -138,7 +138,8 @@ async def test_compensation_is_called_once_and_its_block_runs_once(sessions, uni
             UNDONE.append(held)
 
     assert await with_restarts(service, "action", "compensation", "compensation") == "OK"
-    assert (started, UNDONE) == ([Held(7)] * 2, [Held(7)])
+    assert started == [Held(7)] * 2
+    assert UNDONE == [Held(7)]
 
 
 async def test_async_compensation_reads_a_sync_sessionmaker(sessions):
@@ -173,7 +174,8 @@ async def test_barrier_opens_only_in_the_declared_database(sessions, sqlite_url,
     service = seats(case, undoes_by_key, barrier=declared != "none" and sessionmaker(engine))
     status = await with_restarts(service, "action")
     is_wrong = declared != "another factory"
-    assert (status != "OK", "correct the declaration" in caplog.text) == (is_wrong, is_wrong)
+    assert (status != "OK") == is_wrong
+    assert ("correct the declaration" in caplog.text) == is_wrong
 
 
 async def test_service_without_a_barrier_is_not_inspected(uninspected):
@@ -218,13 +220,15 @@ def undeclared(sessions, undo):
 async def test_replay_finds_an_undeclared_barrier(sessions, undo):
     service, held = undeclared(sessions, undo)
     assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
-    assert (held, UNDONE) == ([Seat("a")], [Held(7)])
+    assert held == [Seat("a")]
+    assert UNDONE == [Held(7)]
 
 
 async def test_replay_never_runs_the_block(sessions):
     service, held = undeclared(sessions, skips_through_a_helper)
     assert "will never run" in await with_restarts(service, "compensation", "action", step=REPLAYABLE)
-    assert (held, UNDONE) == ([], [])
+    assert held == []
+    assert UNDONE == []
 
 
 async def test_early_return_of_a_replay_does_not_replace_the_stored_response(sessions):
@@ -257,7 +261,8 @@ async def test_action_without_a_barrier_is_not_replayed():
 
     hold.compensate(undoes_by_key)
     assert await with_restarts(service, "compensation", step=REPLAYABLE) == "OK"
-    assert (held, UNDONE) == ([], ["s-1/do/action"])
+    assert held == []
+    assert UNDONE == ["s-1/do/action"]
 
 
 async def test_without_a_replay_the_log_names_the_declaration(sessions, caplog):

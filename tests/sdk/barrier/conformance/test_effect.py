@@ -49,12 +49,10 @@ async def test_a_known_key_is_answered_from_its_row(payments: PaymentsParticipan
     assert [ended.response for ended in (first, again, found)] == [MADE] * 3
     assert {ended.trailers["amends-abort-bin"] for ended in (first, again, found)} == {b"fraud suspected"}
     (told,) = payments.provider.told
-    assert (told.key, told.key_uuid, told.started_before, told.action) == (
-        caller.action_key,
-        caller.action_key_uuid,
-        False,
-        None,
-    )
+    assert told.key == caller.action_key
+    assert told.key_uuid == caller.action_key_uuid
+    assert told.started_before is False
+    assert told.action is None
     assert payments.states() == {"action": "done"}
 
 
@@ -128,7 +126,8 @@ async def test_try_later_leaves_effect_started(payments: PaymentsParticipant) ->
     payments.provider.before = [TryLater("busy")]
     async with payments.serving() as caller:
         ended = await caller.act()
-        assert (ended.code, ended.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
+        assert ended.code == grpc.StatusCode.UNAVAILABLE
+        assert ended.trailers["amends-executed"] == "no"
         assert (await caller.act(amends_attempt="2")).response == MADE
 
 
@@ -159,7 +158,9 @@ async def test_compensation_of_done_action(payments: PaymentsParticipant) -> Non
         assert str(await caller.act(amends_attempt="2")) == "FAILED_PRECONDITION sealed"
         assert (await caller.look_up()).response == MADE
     _, told = payments.provider.told
-    assert (told.action, told.action_response, told.action_key) == (EffectState.DONE, MADE, caller.action_key)
+    assert told.action == EffectState.DONE
+    assert told.action_response == MADE
+    assert told.action_key == caller.action_key
     assert payments.provider.undone == {caller.action_key_uuid}
     assert payments.states() == {"action": "undone", "compensation": "done"}
 
@@ -173,11 +174,9 @@ async def test_compensation_of_started_action_queries_provider(payments: Payment
         assert str(await caller.act(amends_attempt="2")) == "FAILED_PRECONDITION sealed"
         assert (await caller.look_up()).code is grpc.StatusCode.ABORTED
     _, told = payments.provider.told
-    assert (told.action, told.action_response, told.action_key_uuid) == (
-        EffectState.STARTED,
-        None,
-        caller.action_key_uuid,
-    )
+    assert told.action == EffectState.STARTED
+    assert told.action_response is None
+    assert told.action_key_uuid == caller.action_key_uuid
     assert payments.states() == {"action": "undone", "compensation": "done"}
 
 

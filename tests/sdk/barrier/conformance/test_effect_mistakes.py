@@ -230,7 +230,8 @@ async def test_a_transaction_that_is_undone_by_an_effect(payments: PaymentsParti
             assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
             assert (await caller.look_up()).response == MADE  # the lookup still reports the compensated action
     (told,) = payments.provider.told
-    assert (told.action, told.action_response) == (EffectState.DONE, MADE)
+    assert told.action == EffectState.DONE
+    assert told.action_response == MADE
 
 
 async def test_an_effect_that_is_undone_by_a_transaction(payments: PaymentsParticipant) -> None:
@@ -247,7 +248,8 @@ async def test_an_effect_that_is_undone_by_a_transaction(payments: PaymentsParti
         async with payments.serving(TheOtherWay(sessions, payments.provider)) as caller:
             await caller.act()
             undone = await caller.undo()
-            assert (undone.code, "use barrier.effect" in undone.text) == (grpc.StatusCode.ABORTED, True)
+            assert undone.code == grpc.StatusCode.ABORTED
+            assert "use barrier.effect" in undone.text
             assert payments.states() == {"action": "started"}
             await caller.act(amends_attempt="2")
             assert str(await caller.undo(amends_attempt="2")) == "OK"

@@ -106,7 +106,8 @@ async def test_slower_duplicate_replays_recorded_rejection(payments: PaymentsPar
     async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
         ended = await go_on()
-        assert (str(ended), ended.text) == ("FAILED_PRECONDITION sealed", "card declined")
+        assert str(ended) == "FAILED_PRECONDITION sealed"
+        assert ended.text == "card declined"
 
 
 async def test_rejection_is_not_sealed_after_another_attempt_ran(payments: PaymentsParticipant) -> None:

@@ -21,7 +21,8 @@ async def is_undone_and_runs_again(participant: BarrierParticipant) -> None:
     """Assert that the outcome is unknown, nothing was committed, and a correct retry succeeds."""
     answer = await participant.do(STEP)
     assert answer.code is UNKNOWN, answer
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
     participant.handlers.do, participant.handlers.swallowed, participant.handlers.blocks = write_effect, (), 1
     assert (await participant.do(STEP)).code is OK
     assert participant.database.effects() == ["s-1"]
@@ -46,8 +47,10 @@ async def test_swallowed_rejection_is_still_sent(participant: BarrierParticipant
     """S4."""
     participant.handlers.do, participant.handlers.swallowed = refuse, (BaseException,)
     answer = await participant.do(STEP)
-    assert (answer.code, answer.sealed) == (grpc.StatusCode.FAILED_PRECONDITION, True)
-    assert (participant.database.effects(), participant.database.rows()) == ([], {"s-1/do/action": "rejected"})
+    assert answer.code == grpc.StatusCode.FAILED_PRECONDITION
+    assert answer.sealed
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
 
 async def test_try_later_rolls_back(participant: BarrierParticipant) -> None:
@@ -55,8 +58,10 @@ async def test_try_later_rolls_back(participant: BarrierParticipant) -> None:
     for swallowed in ((), (BaseException,)):
         participant.handlers.do, participant.handlers.swallowed = put_off, swallowed
         answer = await participant.do(STEP)
-        assert (answer.code, answer.trailers["amends-executed"]) == (grpc.StatusCode.UNAVAILABLE, "no")
-        assert (participant.database.effects(), participant.database.rows()) == ([], {})
+        assert answer.code == grpc.StatusCode.UNAVAILABLE
+        assert answer.trailers["amends-executed"] == "no"
+        assert participant.database.effects() == []
+        assert participant.database.rows() == {}
     participant.handlers.do = write_effect
     assert (await participant.do(STEP)).code is OK
 
@@ -75,18 +80,23 @@ async def test_context_abort_with_rejection_code_is_recorded(participant: Barrie
     """S4."""
     participant.handlers.aborted = grpc.StatusCode.OUT_OF_RANGE
     answer = await participant.do(STEP)
-    assert (answer.code, answer.text) == (grpc.StatusCode.OUT_OF_RANGE, "too much")
+    assert answer.code == grpc.StatusCode.OUT_OF_RANGE
+    assert answer.text == "too much"
     participant.handlers.aborted = None
     again = await participant.do(STEP)
-    assert (again.code, again.text, again.sealed) == (grpc.StatusCode.OUT_OF_RANGE, "too much", True)
-    assert (participant.database.effects(), participant.database.rows()) == ([], {"s-1/do/action": "rejected"})
+    assert again.code == grpc.StatusCode.OUT_OF_RANGE
+    assert again.text == "too much"
+    assert again.sealed
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
 
 async def test_context_abort_with_other_code_rolls_back(participant: BarrierParticipant) -> None:
     """S4."""
     participant.handlers.aborted = grpc.StatusCode.INTERNAL
     assert (await participant.do(STEP)).code is grpc.StatusCode.INTERNAL
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
 
 
 async def test_second_block_is_refused(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:

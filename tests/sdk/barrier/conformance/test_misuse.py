@@ -85,7 +85,8 @@ async def test_unsupported_database(participant: BarrierParticipant, caplog: pyt
     participant.database.engine.dialect.name = "mariadb"
     assert (await participant.do(STEP)).code is grpc.StatusCode.UNKNOWN
     assert "the barrier supports PostgreSQL and SQLite" in caplog.text
-    assert (participant.database.effects(), participant.database.rows()) == ([], {})
+    assert participant.database.effects() == []
+    assert participant.database.rows() == {}
 
 
 @pytest.mark.parametrize("missing", ["sqlalchemy", "greenlet"])

@@ -88,8 +88,10 @@ async def test_undone_action_is_rejected_but_its_rollback_keeps_its_answers(part
     step = first if is_late_duplicate else run_of("ten")
     again = await participant.do(step, name="ten")
     forward = await participant.find(replace(step, headers=(*step.headers, *FORWARD)))
-    assert (again.code, again.sealed) == (grpc.StatusCode.FAILED_PRECONDITION, True)
-    assert (forward.code, forward.sealed) == (grpc.StatusCode.NOT_FOUND, True)
+    assert again.code == grpc.StatusCode.FAILED_PRECONDITION
+    assert again.sealed
+    assert forward.code == grpc.StatusCode.NOT_FOUND
+    assert forward.sealed
     assert ACTION_KEY in again.text
     assert (await participant.find(step)).effect_id == done.effect_id
     assert (await participant.do(replace(step, headers=REPLAY), name="ten")).effect_id == done.effect_id
@@ -129,7 +131,8 @@ async def test_unknown_hash_of_the_same_run_is_no_proof(participant):
     done = await participant.do(step, name="ten")
     change_rows(participant, "UPDATE amends_barrier SET request_hash = :other", other=request_hash(METHOD, b"other"))
     retried = await participant.do(step, name="ten")
-    assert (retried.code, is_reused(retried)) == (grpc.StatusCode.ABORTED, False)
+    assert retried.code == grpc.StatusCode.ABORTED
+    assert not is_reused(retried)
     assert (await participant.find(step)).effect_id == done.effect_id
     assert (await participant.undo(step)).code is OK
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]

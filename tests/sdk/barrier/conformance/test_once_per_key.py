@@ -20,7 +20,8 @@ async def test_the_work_of_a_key_is_done_once(participant: BarrierParticipant) -
     """S2: a repeated call is answered from the row, with the original response."""
     step = Step(saga_id="s-1")
     first, second = await participant.do(step), await participant.do(step)
-    assert (first.code, second.code) == (OK, OK)
+    assert first.code == OK
+    assert second.code == OK
     assert first.response == second.response
     assert participant.database.effects() == ["s-1"]
     assert participant.database.rows() == {"s-1/do/action": "done"}
@@ -39,7 +40,8 @@ async def test_key_reuse_is_refused_by_another_process(participant: BarrierParti
     async with running_participant(participant.database) as restarted:
         other = await restarted.do(step, name="ninety-nine")
         again = await restarted.do(step, name="ten")
-    assert (other.code, other.sealed) == (ABORTED, False)
+    assert other.code == ABORTED
+    assert not other.sealed
     assert "was used for another request (timeline.v1.BarrierService/Do)" in other.text
     assert again.response == done.response
     assert participant.database.effects() == ["s-1"]
@@ -90,7 +92,8 @@ async def test_a_compensation_waits_for_the_action(participant: BarrierParticipa
             await eventually(participant.database.has_lock_waiter, what="the compensation waits for the action's row")
         held.go_on.set()
         done, undone = await action, await undo
-    assert (done.code, undone.code) == (OK, OK)
+    assert done.code == OK
+    assert undone.code == OK
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
 
 
@@ -106,7 +109,8 @@ async def test_duplicate_gives_up_at_its_deadline(participant: BarrierParticipan
             if not participant.database.on_postgres or copy.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
                 break
         if participant.database.on_postgres:
-            assert (copy.code, copy.sealed) == (ABORTED, False), copy
+            assert copy.code == ABORTED, copy
+            assert not copy.sealed, copy
             await eventually(lambda: not participant.database.has_lock_waiter(), what="nobody waits any more")
         held.go_on.set()
         assert (await first).code is OK

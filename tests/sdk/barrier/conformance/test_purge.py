@@ -71,7 +71,8 @@ async def test_a_purge_between_the_two_claims_of_a_compensation(participant: Bar
     event.listen(participant.database.engine, "after_cursor_execute", purge_after_horizon_query)
     assert (await participant.undo(step)).code is ABORTED
     assert deleted == [1]
-    assert (participant.database.effects(), participant.database.rows()) == (["s-old"], {})
+    assert participant.database.effects() == ["s-old"]
+    assert participant.database.rows() == {}
 
 
 async def test_steps_after_the_horizon_are_unaffected(participant: BarrierParticipant) -> None:

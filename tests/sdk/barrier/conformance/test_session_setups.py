@@ -113,7 +113,8 @@ async def refusal(database, sessions, caplog, body=add_effect):
     """Return the message of the `BarrierUseError` that fails the action."""
     async with declared_step(database, body, sessions) as call:
         assert "raised BarrierUseError" in (await call()).text
-    assert (database.effects(), database.rows()) == ([], {})
+    assert database.effects() == []
+    assert database.rows() == {}
     return next(str(record.exc_info[1]) for record in caplog.records if record.exc_info and "amends" in record.name)
 
 
@@ -161,7 +162,8 @@ async def test_row_never_claims_work_whose_commit_failed(database, other, key, w
     sessions = sessions_like(database, bind=database.bound, binds={key: other.bound})
     async with declared_step(database, body, sessions) as call:
         failed = [(await call(step=step_of(number))).code for number in range(1, 9)]
-        assert (failed, database.rows()) == ([UNKNOWN] * 8, {})
+        assert failed == [UNKNOWN] * 8
+        assert database.rows() == {}
         assert (await call(step=step_of(0))).code is OK
     assert ticket_count(other) == 1
     assert committed == [{"s-0/do/action": "done"}]
@@ -183,7 +185,8 @@ async def test_second_session_may_write_and_gets_one_warning(database, other, ca
 
     async with declared_step(database, body) as call:
         assert {(await call(step=step_of(number))).code for number in range(2)} == {OK}
-    assert (ticket_count(other), caplog.text.count(OTHER_CONNECTION)) == (2, 1)
+    assert ticket_count(other) == 2
+    assert caplog.text.count(OTHER_CONNECTION) == 1
 
 
 SETUPS = {
@@ -268,7 +271,8 @@ async def test_function_chooses_the_tenant_of_the_work_and_of_a_rejection(databa
         assert (await call(step=step_of(1, tenant="tenant"))).code is OK
         assert (await call(step=step_of(2, tenant="tenant"))).sealed
     assert tenant() == (["ticket"], 2)
-    assert (database.effects(), database.rows()) == ([], {})
+    assert database.effects() == []
+    assert database.rows() == {}
 
 
 async def test_step_can_move_its_own_tables_to_a_schema(database, tenant):
@@ -279,7 +283,8 @@ async def test_step_can_move_its_own_tables_to_a_schema(database, tenant):
     async with declared_step(database, body) as call:
         assert (await call()).code is OK
     assert tenant() == (["ticket"], 0)
-    assert (database.effects(), database.rows()) == ([], {"s-1/do/action": "done"})
+    assert database.effects() == []
+    assert database.rows() == {"s-1/do/action": "done"}
 
 
 @pytest.mark.parametrize("schema", ["tenant", "empty"])
@@ -349,7 +354,8 @@ async def test_session_of_a_running_call_is_refused_and_left_alone(database, cap
         await held.reached.wait()
         second = await call()
         held.go_on.set()
-        assert ((await first).code, second.code) == (OK, UNKNOWN)
+        assert (await first).code == OK
+        assert second.code == UNKNOWN
     assert "another call is using this session" in caplog.text
     assert database.effects() == ["s-2"]
 

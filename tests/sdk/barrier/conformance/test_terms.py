@@ -28,13 +28,15 @@ async def test_compensation_skips_an_action_whose_stored_response_is_a_rejection
 async def test_condition_on_a_field_that_the_participant_lacks_undoes_nothing(participant):
     await participant.do(Step(saga_id="s-1"))
     answer = await participant.undo(Step(saga_id="s-1", headers=(("amends-rejected-if", '{"field":[9]}'),)))
-    assert (answer.code, participant.database.effects()) == (grpc.StatusCode.UNKNOWN, ["s-1"])
+    assert answer.code == grpc.StatusCode.UNKNOWN
+    assert participant.database.effects() == ["s-1"]
 
 
 async def test_conditional_compensation_without_its_condition_is_refused(participant):
     await participant.do(Step(saga_id="s-1"))
     answer = await participant.undo(Step(saga_id="s-1", headers=(("amends-direction", "conditional-compensation"),)))
-    assert (answer.code, participant.database.effects()) == (grpc.StatusCode.UNIMPLEMENTED, ["s-1"])
+    assert answer.code == grpc.StatusCode.UNIMPLEMENTED
+    assert participant.database.effects() == ["s-1"]
 
 
 async def test_declined_retriable_action_runs_again_until_it_succeeds_once(participant):
@@ -53,7 +55,9 @@ async def test_added_rejection_code_is_stored_and_sealed(participant):
     await participant.do(step)
     participant.handlers.aborted = None
     late = await participant.do(step)
-    assert (late.code, late.sealed, participant.database.effects()) == (grpc.StatusCode.DATA_LOSS, True, [])
+    assert late.code == grpc.StatusCode.DATA_LOSS
+    assert late.sealed
+    assert participant.database.effects() == []
 
 
 async def test_unrecorded_action_is_undone_once_and_then_blocked(participant):
@@ -76,7 +80,8 @@ async def test_compensation_that_lacks_the_response_gets_it_and_runs_nothing(par
     done = await participant.do(Step(saga_id="s-1"))
     for _ in range(2):
         answer = await participant.undo(Step(saga_id="s-1", headers=(LACKS_RESPONSE,)))
-        assert (answer.response, answer.trailers["amends-action-response"]) == (done.response, "1")
+        assert answer.response == done.response
+        assert answer.trailers["amends-action-response"] == "1"
     assert participant.database.rows() == {"s-1/do/action": "done"}
 
     await participant.undo(Step(saga_id="s-1"))
@@ -88,5 +93,6 @@ async def test_compensation_gets_no_response_if_there_is_nothing_to_undo(partici
     await participant.do(Step(saga_id="declined"))
     for saga_id in ("declined", "never-sent"):
         answer = await participant.undo(Step(saga_id=saga_id, headers=(LACKS_RESPONSE, DECLINED)))
-        assert (answer.code, answer.trailers) == (OK, {})
+        assert answer.code == OK
+        assert answer.trailers == {}
     assert (await participant.do(Step(saga_id="never-sent"))).sealed

@@ -102,7 +102,8 @@ def play(holds, saga, **losses):
 def test_compensation_gets_the_id(holds, guard, options, lost):
     holds.guard = guard
     end = play(holds, holding(**options), replies=["action", *lost])
-    assert (type(end), end.unproven) == (Compensated, False)
+    assert type(end) is Compensated
+    assert not end.unproven
     assert holds.is_undone_once()
 
 
@@ -111,7 +112,8 @@ def test_compensation_gets_the_id(holds, guard, options, lost):
 def test_handler_may_check_its_request_before_the_barrier(holds, without_id, lost):
     holds.without_id = without_id
     end = play(holds, holding(retry=ONCE), **{lost: ["action"]})
-    assert (type(end), end.unproven) == (Compensated, False)
+    assert type(end) is Compensated
+    assert not end.unproven
     assert holds.undone == holds.made
     assert len(holds.made) == (lost == "replies")
 

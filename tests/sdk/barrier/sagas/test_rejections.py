@@ -55,7 +55,9 @@ def test_only_a_debit_that_happened_is_refunded(bank, guard, case, amount, booke
     bank.guard, (step, options, lost) = guard, case
     end = play(payment(step, **options), Debit(amount), Network(replies=lost))
     assert isinstance(end, Compensated)
-    assert (entries(), bank.blocks, end.unproven) == (booked, 1, step is undeclared_debit)
+    assert entries() == booked
+    assert bank.blocks == 1
+    assert end.unproven == (step is undeclared_debit)
 
 
 @AMOUNTS
@@ -77,15 +79,19 @@ def test_abort_after_a_lost_reply(amount, booked):
         return await rehearsal.settled(handle.saga_id)
 
     ended = rehearse(body, Network(replies=["action"], before={"action 2": retried.set}))
-    assert (ended.state, ended.failure.reason, entries()) == (saga_pb2.Saga.STATE_COMPENSATED, "ABORTED", booked)
+    assert ended.state == saga_pb2.Saga.STATE_COMPENSATED
+    assert ended.failure.reason == "ABORTED"
+    assert entries() == booked
     action, replay, *_ = ended.intents
     assert action.state == (saga_pb2.Intent.STATE_SUCCEEDED if booked else saga_pb2.Intent.STATE_REJECTED)
-    assert (replay.method, replay.request) == (action.method, action.request)
+    assert replay.method == action.method
+    assert replay.request == action.request
 
 
 def test_undeclared_barrier_skips_the_refund_after_a_repeated_decline():
     end = play(payment(undeclared_debit), Debit(500), Network(replies=["action 1"]))
-    assert (type(end), entries()) == (Compensated, [])
+    assert type(end) is Compensated
+    assert entries() == []
 
 
 @GUARDS
@@ -97,7 +103,10 @@ def test_replay_never_runs_an_action_and_blocks_a_late_one(bank, guard):
         return end, await network.lost[0]()
 
     end, late = rehearse(body, network)
-    assert (type(end), end.unproven, late.reason, bank.blocks) == (Compensated, False, "HANGING_ACTION", 0)
+    assert type(end) is Compensated
+    assert not end.unproven
+    assert late.reason == "HANGING_ACTION"
+    assert bank.blocks == 0
 
 
 def test_interrupted_effect_is_undone_by_key_and_not_resumed(bank):
@@ -117,7 +126,9 @@ def test_fan_out_refunds_only_accepted_items():
     saga = Saga("pay", input=Debits)
     saga.for_each("debit", saga.input.debits, debit, rejected_if=declined, retry=ONCE)
     end = play(saga, Debits([Debit(5), Debit(500), Debit(7)]), Network(replies=["action"]))
-    assert (type(end), end.unproven, sorted(entries())) == (Compensated, False, [-7, -5, 5, 7])
+    assert type(end) is Compensated
+    assert not end.unproven
+    assert sorted(entries()) == [-7, -5, 5, 7]
 
 
 @AMOUNTS
@@ -156,7 +167,8 @@ def test_unfinished_poll_is_not_replayed(bank, guard):
     saga = Saga("pay", input=Debit)
     saga.poll("ready", debit(saga.input), until=lambda receipt: not_(receipt.declined), interval=SECOND)
     end = play(saga, Debit(500), Network(before={"action 3": lambda: setattr(bank, "limit", 1000)}))
-    assert (type(end), bank.blocks) == (Committed, 3)
+    assert type(end) is Committed
+    assert bank.blocks == 3
 
 
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
@@ -178,7 +190,9 @@ def test_already_done_code_is_settled_by_the_lookup(bank):
     code = grpc.StatusCode.ALREADY_EXISTS
     bank.errors = [Rejected("taken", code=code)]
     end = play(payment(debit_with_lookup, codes=Codes(already_done=[code])), Debit(5))
-    assert (type(end), end.unproven, entries()) == (Compensated, False, [])
+    assert type(end) is Compensated
+    assert not end.unproven
+    assert entries() == []
 
 
 class World:

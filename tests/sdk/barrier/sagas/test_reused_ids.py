@@ -225,14 +225,18 @@ def twice(bank, earlier, now, form=transaction_step):
 def assert_stopped(saga, state, step="debit", reason="BARRIER_KEY_REUSED"):
     """The saga waits for an operator, knows why, and has repeated no call."""
     (letter,) = (letter for letter in saga.dead_letters if letter.step == step)
-    assert (saga.state, letter.error_reason, letter.HasField("close_time")) == (state, reason, False)
+    assert saga.state == state
+    assert letter.error_reason == reason
+    assert not letter.HasField("close_time")
     assert f"key {ID}/{step}/" in letter.last_error
     assert "use a new saga id" in letter.last_error
     assert {intent.attempt_count for intent in saga.intents if intent.step == step} == {1}
 
 
 def assert_rejected(saga):
-    assert (saga.state, saga.failure.reason, saga.unproven) == (COMPENSATED, "HANGING_ACTION", False)
+    assert saga.state == COMPENSATED
+    assert saga.failure.reason == "HANGING_ACTION"
+    assert not saga.unproven
     assert f"key {ID}/debit/action" in saga.failure.message
     assert "use a new saga id" in saga.failure.message
     assert {intent.attempt_count for intent in saga.intents} == {1}
@@ -264,7 +268,9 @@ def test_lookup_or_compensation_notices_the_other_request(bank, form, loss):
 def test_compensation_notices_what_the_lookup_could_not(bank):
     saga = twice(bank, {"amount": 10}, {"amount": 60, **NO_LOOKUP_EITHER})
     (letter,) = saga.dead_letters
-    assert (saga.state, letter.error_reason, bank.balance) == (COMPENSATION_FAILED, "BARRIER_KEY_REUSED", 90)
+    assert saga.state == COMPENSATION_FAILED
+    assert letter.error_reason == "BARRIER_KEY_REUSED"
+    assert bank.balance == 90
 
 
 @pytest.mark.parametrize("declared", [True, False])
@@ -304,12 +310,15 @@ def test_debit_that_an_earlier_rollback_blocked_is_rejected(bank):
 @pytest.mark.parametrize(("fails", "state", "balance"), [(False, COMMITTED, 40), (True, COMPENSATED, 100)])
 def test_true_repeat_gets_the_stored_response(bank, form, fails, state, balance):
     saga = twice(bank, {"amount": 60}, {"amount": 60, "fails": fails}, form)
-    assert (saga.state, bank.balance, saga.unproven) == (state, balance, False)
+    assert saga.state == state
+    assert bank.balance == balance
+    assert not saga.unproven
 
 
 @LOSSES
 def test_lookup_finds_a_true_repeat(bank, loss):
-    assert (twice(bank, {"amount": 60}, {"amount": 60, **loss}).state, bank.balance) == (COMMITTED, 40)
+    assert twice(bank, {"amount": 60}, {"amount": 60, **loss}).state == COMMITTED
+    assert bank.balance == 40
 
 
 @pytest.mark.parametrize("now", [{}, NEVER_ARRIVES], ids=["arrives", "never arrived"])
@@ -364,13 +373,16 @@ def test_read_only_step_stops_and_does_not_block_a_rollback(bank, stop):
             return await rehearsal.client.get(ID)
 
     saga = run(main)
-    assert (saga.state, saga.attention_required) == (COMPENSATED, False)
+    assert saga.state == COMPENSATED
+    assert not saga.attention_required
 
 
 def test_best_effort_step_fails(bank):
     saga = twice(bank, {"amount": 10}, {"amount": 60, "kind": "retriable", "best_effort": True})
     (action,) = saga.intents
-    assert (saga.state, action.state, bank.balance) == (COMMITTED, saga_pb2.Intent.STATE_FAILED, 90)
+    assert saga.state == COMMITTED
+    assert action.state == saga_pb2.Intent.STATE_FAILED
+    assert bank.balance == 90
     assert f"key {ID}/debit/action" in action.last_error
 
 
@@ -383,7 +395,9 @@ def test_replay_notices_the_other_request(bank):
 def test_replay_keeps_its_answer_after_the_compensation(bank):
     earlier = {"amount": 60, "fails": True}
     saga = twice(bank, earlier, {"amount": 60, "rejected_if": declined, **NEVER_ARRIVES}, step_without_lookup)
-    assert (saga.state, saga.intents[0].state, bank.balance) == (COMPENSATED, saga_pb2.Intent.STATE_SUCCEEDED, 100)
+    assert saga.state == COMPENSATED
+    assert saga.intents[0].state == saga_pb2.Intent.STATE_SUCCEEDED
+    assert bank.balance == 100
 
 
 @pytest.mark.parametrize("lost", [[], ["action"]], ids=["arrives", "never arrived"])
@@ -397,7 +411,8 @@ def test_only_the_item_with_another_request_stops(bank, lost):
 
     stopped = run(main)
     assert_stopped(stopped, RUNNING, step="debit.1")
-    assert (len(stopped.dead_letters), bank.balance) == (1, 97)
+    assert len(stopped.dead_letters) == 1
+    assert bank.balance == 97
 
 
 @pytest.mark.parametrize("lost", [[], ["action"]], ids=["arrives", "never arrived"])
@@ -468,7 +483,8 @@ def test_no_resolution_refunds_the_other_request(bank, resolution, state):
             await rehearsal.resolve(letter.dead_letter_id, resolution, response=response)
             return await settled(rehearsal)
 
-    assert (run(main).state, bank.balance) == (state, 90)
+    assert run(main).state == state
+    assert bank.balance == 90
 
 
 def test_retry_runs_once_the_old_rows_are_deleted(bank):
@@ -482,7 +498,8 @@ def test_retry_runs_once_the_old_rows_are_deleted(bank):
             await rehearsal.retry(letter.dead_letter_id)
             return await settled(rehearsal)
 
-    assert (run(main).state, bank.balance) == (COMMITTED, 65)
+    assert run(main).state == COMMITTED
+    assert bank.balance == 65
 
 
 @pytest.mark.parametrize("loss", [{}, NEVER_ARRIVES], ids=["arrives", "never arrived"])
@@ -493,9 +510,12 @@ class TestRenamedService:
 
     def test_alias_is_a_true_repeat(self, bank, loss):
         self.rename(bank, is_alias=True)
-        assert (run(lambda: bank.order(10, **loss)).state, bank.balance) == (COMMITTED, 90)
+        assert run(lambda: bank.order(10, **loss)).state == COMMITTED
+        assert bank.balance == 90
         saga = run(lambda: bank.order(10, fails=True))
-        assert (saga.state, saga.failure.step, bank.balance) == (COMPENSATED, "ship", 100)
+        assert saga.state == COMPENSATED
+        assert saga.failure.step == "ship"
+        assert bank.balance == 100
 
     def test_alias_with_another_request_stops(self, bank, loss):
         self.rename(bank, is_alias=True)
@@ -543,9 +563,11 @@ SHAPES = ("child", "grandchild", "child undone by a saga", "step undone by a sag
 def test_work_that_another_saga_of_the_family_undid_stops_the_saga(bank, shape):
     family = Family(bank)
     earlier = run(lambda: bank.play(family.saga(shape, fails=True), Order(60)))
-    assert (earlier.state, bank.balance) == (COMPENSATED, 100)
+    assert earlier.state == COMPENSATED
+    assert bank.balance == 100
     now = run(lambda: bank.play(family.saga(shape), Order(60)))
-    assert (now.state, bank.balance) == (RUNNING, 100)
+    assert now.state == RUNNING
+    assert bank.balance == 100
     assert "dead letter" in now.intents[0].last_error or now.dead_letters[0].error_reason == "BARRIER_KEY_REUSED"
 
 
@@ -563,4 +585,5 @@ def test_child_does_not_refund_what_its_parent_has_refunded(bank):
     family = Family(bank)
     run(lambda: bank.play(family.saga("child", fails=True), Order(60)))
     now = run(lambda: bank.play(family.saga("child", retry=ONCE), Order(60), requests={"action"}))
-    assert (now.state, bank.balance) == (RUNNING, 100)
+    assert now.state == RUNNING
+    assert bank.balance == 100

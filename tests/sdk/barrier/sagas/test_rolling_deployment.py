@@ -63,25 +63,32 @@ def test_retry_at_the_new_instance_is_unproven(old, starts):
     if starts == "before the saga":
         old.start()
     end = play(pay(), Debit(5), Network(replies=["action 1"], before={"action 1": old.start, "action 2": old.stop}))
-    assert (end.state, end.unproven, entries()) == (COMMITTED, True, [5, 5])
+    assert end.state == COMMITTED
+    assert end.unproven
+    assert entries() == [5, 5]
 
 
 def test_retry_at_the_old_instance_is_unproven(old):
     end = play(pay(), Debit(5), Network(replies=["action 1"], before={"action 2": old.start}))
-    assert (end.state, end.unproven, entries()) == (COMMITTED, True, [5, 5])
+    assert end.state == COMMITTED
+    assert end.unproven
+    assert entries() == [5, 5]
 
 
 def test_missing_row_is_unproven(old):
     old.start()
     end = play(pay(retry=ONCE), Debit(5), Network(replies=["action"], before={"compensation": old.stop}))
-    assert (end.state, end.unproven, entries()) == (COMPENSATED, True, [5])
+    assert end.state == COMPENSATED
+    assert end.unproven
+    assert entries() == [5]
 
 
 def test_repeated_compensation_is_unproven(old):
     saga = pay()
     saga.read_only("check", refuse(saga.input))
     network = Network(replies=["compensation 1"], before={"compensation 1": old.start, "compensation 2": old.stop})
-    assert (play(saga, Debit(5), network).unproven, entries()) == (True, [5, -5, -5])
+    assert play(saga, Debit(5), network).unproven
+    assert entries() == [5, -5, -5]
 
 
 def test_later_seal_does_not_reject_a_pivot(old):
@@ -108,7 +115,8 @@ def test_later_seal_does_not_reject_a_pivot(old):
         ),
     )
     assert [letter.reason for letter in end.dead_letters] == [saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN]
-    assert (end.state, entries()) == (saga_pb2.Saga.STATE_RUNNING, [5])
+    assert end.state == saga_pb2.Saga.STATE_RUNNING
+    assert entries() == [5]
 
 
 def test_adopted_attempt_is_unproven_after_the_old_instance_has_gone(old):
@@ -128,7 +136,9 @@ def test_adopted_attempt_is_unproven_after_the_old_instance_has_gone(old):
 
     old.start()
     end = rehearse(body, Hanging())
-    assert (end.state, end.unproven, entries()) == (COMMITTED, True, [5, 5])
+    assert end.state == COMMITTED
+    assert end.unproven
+    assert entries() == [5, 5]
 
 
 def test_answered_attempt_at_the_old_instance_is_proof(old):
@@ -139,4 +149,6 @@ def test_answered_attempt_at_the_old_instance_is_proof(old):
 @pytest.mark.parametrize("saga", [pay(), pay(undeclared_debit, guarantee=Guarantee.BARRIER)])
 def test_retry_behind_a_real_barrier_is_proof(saga):
     end = play(saga, Debit(5), Network(replies=["action 1"]))
-    assert (end.state, end.unproven, entries()) == (COMMITTED, False, [5])
+    assert end.state == COMMITTED
+    assert not end.unproven
+    assert entries() == [5]

@@ -199,7 +199,8 @@ def test_step_without_a_response_fits_every_kind_of_step(sessions):
     sale.on_compensated("sorry", note(Order("sorry")))
     sale.on_dead_letter(page)
     checked = checked_definition(sale.definition(), "")
-    assert (checked.faults, checked.warnings) == ((), ())
+    assert checked.faults == ()
+    assert checked.warnings == ()
 
     async def main():
         async with Rehearsal({"t": [theatre]}, fault=Network(replies=["action 1"])) as rehearsal:
@@ -246,12 +247,10 @@ async def test_converted_step_keeps_its_running_sagas(sessions, tmp_path, guaran
         end = await client.handle("sale", "declared").wait()
         async with client.open("driven", resume="rerun") as saga:
             assert await saga.call("hold", new_hold(Order("B2"))) == Ticket("B2")
-    assert (type(end), end.unproven, type(saga.outcome), saga.outcome.unproven) == (
-        Compensated,
-        False,
-        Committed,
-        False,
-    )
+    assert type(end) is Compensated
+    assert not end.unproven
+    assert type(saga.outcome) is Committed
+    assert not saga.outcome.unproven
     assert work(sessions) == ["A7", "B2", "-A7"]
 
 

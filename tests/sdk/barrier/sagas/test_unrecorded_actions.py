@@ -95,7 +95,8 @@ def test_declared_barrier_without_the_row_needs_an_operator(bank, guard):
     async def body(rehearsal):
         end = await rehearsal.run(order(debit), Debit(5))
         assert_not_recorded(end)
-        assert (entries(), (await rehearsal.client.get(end.saga_id)).intents[-1].attempt_count) == ([5], 1)
+        assert entries() == [5]
+        assert (await rehearsal.client.get(end.saga_id)).intents[-1].attempt_count == 1
         execute(insert(ROWS).values(saved))
         await rehearsal.retry(end.dead_letters[0].dead_letter_id)
         return await rehearsal.settled(end.saga_id)
@@ -143,4 +144,5 @@ def test_operators_happened_is_checked_against_the_row(amount, network, state, b
         await rehearsal.resolve(letter.dead_letter_id, saga_pb2.RESOLUTION_HAPPENED, response=receipt)
         return await rehearsal.settled(handle.saga_id)
 
-    assert (rehearse(body, network).state, entries()) == (state, booked)
+    assert rehearse(body, network).state == state
+    assert entries() == booked

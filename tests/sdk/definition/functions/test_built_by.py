@@ -234,7 +234,9 @@ async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, o
         await shop.play("s", {"amount": 5000})
     first, second, _, (_, undone) = shop.seen
     assert first == second == undone
-    assert (first.amount, first.day, books.checks) == (100, 1, 1)
+    assert first.amount == 100
+    assert first.day == 1
+    assert books.checks == 1
 
 
 @orders

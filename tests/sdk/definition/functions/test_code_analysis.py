@@ -136,7 +136,8 @@ def test_outage_inside_a_validator_is_retried():
     recorder, cls, plain = RecordingService(), with_hook(asks_service), make_dataclass("Amount", [("amount", int)])
     saga = Saga("outage", input=plain)
     saga.pivot("pay", recorder.step("pay", cls).bind(cls)(amount=saga.input.amount))
-    assert (state(recorder.play(saga, plain(1))), outages) == ("COMMITTED", [])
+    assert state(recorder.play(saga, plain(1))) == "COMMITTED"
+    assert outages == []
 
 
 def test_setter_of_a_field_counts_as_a_validator():

@@ -351,7 +351,8 @@ def test_renamed_response_field_stops_the_step_that_reads_it(use):
     renamed = version(("articles", list[str]), ("urgent", bool))(["a"], True)
     found = recorder.play(saga, Items([]), fault=Redeployed("pick", renamed))
     if use == "unread":
-        assert (state(found), recorder.calls[-1]) == ("COMMITTED", ("ship", Items([], urgent=True)))
+        assert state(found) == "COMMITTED"
+        assert recorder.calls[-1] == ("ship", Items([], urgent=True))
     else:
         assert "Items.skus" in found.failure.message
         assert "ship" not in [call[0] for call in recorder.calls]

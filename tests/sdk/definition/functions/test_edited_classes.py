@@ -370,7 +370,8 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
     assert recorder.service.descriptor != edited.service.descriptor  # The derived descriptors keep the alias.
     recorder.service.aliases = edited.service.aliases = ()
     rehearse(scenario, recorder.service, edited.service)
-    assert (recorder.calls, edited.calls) == ([("pay", first)], [("pay", same)])
+    assert recorder.calls == [("pay", first)]
+    assert edited.calls == [("pay", same)]
 
 
 def test_a_value_that_is_passed_whole_keeps_a_field_that_its_definition_lacks(edit):

@@ -91,7 +91,8 @@ def test_each_instance_serves_with_its_own_state():
     assert isinstance(committed, Committed)
     assert committed.output == Room(1)
     assert isinstance(outcome(second, "Atlantis"), Compensated)
-    assert (first.calls, second.calls) == (["book"], ["book", ("cancel", Room(2))])
+    assert first.calls == ["book"]
+    assert second.calls == ["book", ("cancel", Room(2))]
 
 
 def test_subclass_overrides_a_step_and_its_compensation():

@@ -146,7 +146,8 @@ def test_model_validator_of_a_nested_model_runs_once():
     text = '{"first": {"amount": 100}, "others": [{"amount": 200}]}'
     for given in (Invoice.model_validate_json(text), Cli(text)):
         invoice = forward(Invoice, given)
-        assert (invoice.first.amount, invoice.others[0].amount) == (130, 230)
+        assert invoice.first.amount == 130
+        assert invoice.others[0].amount == 230
 
 
 def test_text_that_is_no_timestamp_selects_the_other_member_of_a_union():

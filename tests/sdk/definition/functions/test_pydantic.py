@@ -97,7 +97,8 @@ def test_grpcurl_sends_and_shows_plain_json():
         ("show", Order(price=1, customer="ann", payment=Card(number="4"), details={"a": [1, None]}))
     ]
     shown = MessageToDict(found.input)
-    assert (shown["customer"], shown["details"]) == ("ann", {"a": [1, None]})
+    assert shown["customer"] == "ann"
+    assert shown["details"] == {"a": [1, None]}
     assert message_class(Card).DESCRIPTOR.fields_by_name["number"].GetOptions().debug_redact
 
 
@@ -179,7 +180,8 @@ def test_validator_runs_once_and_not_on_a_default():
     for given in (Fee(amount=100), Cli('{"amount": 100}'), Grpcurl('{"amount": 100}')):
         recorder.play(saga, given)
         assert [(each.amount, each.tip) for _, each in recorder.calls] == [(130, 0), (130, 0), (160, 0)]
-        assert (recorder.output.amount, recorder.output.tip) == (30, 0)
+        assert recorder.output.amount == 30
+        assert recorder.output.tip == 0
 
 
 def positive(value):

@@ -189,7 +189,8 @@ def test_export_keeps_a_file_that_it_did_not_write(tmp_path):
     own.parent.mkdir()
     own.write_text("mine")
     result = CliRunner().invoke(app, ["export", __name__, "--out", str(tmp_path)])
-    assert (result.exit_code, own.read_text()) == (1, "mine")
+    assert result.exit_code == 1
+    assert own.read_text() == "mine"
     assert "not exported by amends" in result.output
 
 

@@ -138,7 +138,8 @@ def test_exported_messages_are_named_after_the_service_and_hold_no_secret_defaul
     assert "message OrdersChargeRequest" in source
     assert "amends.types.Str" in source
     definition = check_out.definition()
-    assert (definition.input_type, definition.output_type) == ("exported.OrdersCheckOutInput", "amends.types.Int")
+    assert definition.input_type == "exported.OrdersCheckOutInput"
+    assert definition.output_type == "amends.types.Int"
     assert b"hunter2" not in definition.SerializeToString()
 
 

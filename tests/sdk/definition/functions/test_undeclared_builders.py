@@ -129,7 +129,9 @@ def test_conditions_items_defaults_and_the_output_read_nested_classes():
     saga.output(Text)(email=given.owner.email)
     recorder.play(saga, Cli(f'{{"inner": {{"owner": {JSON}, "guests": [{JSON}], "price": 1.26}}}}'))
     guest, first, second = (request for _, request in recorder.calls)
-    assert (guest.email, recorder.output.email, first.price) == (LOWER, LOWER, Decimal("1.3"))
+    assert guest.email == LOWER
+    assert recorder.output.email == LOWER
+    assert first.price == Decimal("1.3")
     assert first == second
 
 
@@ -391,7 +393,8 @@ def test_parent_reads_the_bound_output_if_no_service_has_its_class(models):
             del derive._codecs[models.Refund]  # as in a process that imports neither the saga nor the class
             return await rehearsal.settled("s")
 
-    assert (state(run(scenario)), emails(recorder)) == ("COMMITTED", [ANN])
+    assert state(run(scenario)) == "COMMITTED"
+    assert emails(recorder) == [ANN]
 
 
 def test_start_waits_for_a_service_that_is_down_and_uses_another_that_is_up(monkeypatch):

@@ -142,7 +142,8 @@ def test_invalid_value_is_rejected_before_the_function_runs():
     recorder, saga = RecordingService(), Saga("dated", input=Plain)
     saga.pivot("book", recorder.step("book", Dated).bind(Dated)(day=saga.input.amount))
     failure = recorder.play(saga, Plain(0)).failure
-    assert (failure.reason, failure.message) == ("UNREADABLE_PAYLOAD", "invalid Dated: day must be in the future")
+    assert failure.reason == "UNREADABLE_PAYLOAD"
+    assert failure.message == "invalid Dated: day must be in the future"
     assert recorder.calls == []
 
 
@@ -247,7 +248,8 @@ def test_action_applies_the_rules_that_an_older_class_lacks():
         in recorder.play(saga, OtherClass(Older(100, "eur"))).failure.message
     )
     failure = recorder.play(saga, OtherClass(Older(5000, "eur"))).failure
-    assert (failure.reason, failure.message) == ("UNREADABLE_PAYLOAD", "invalid Newer: DomainError: amount is too high")
+    assert failure.reason == "UNREADABLE_PAYLOAD"
+    assert failure.message == "invalid Newer: DomainError: amount is too high"
 
 
 class DomainError(Exception):

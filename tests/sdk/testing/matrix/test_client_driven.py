@@ -26,7 +26,9 @@ def test_client_crashes_need_no_operator():
     cases = [case for case in ORDER.cases() if case.call == "client"]
     assert len(cases) == 2 * 17
     for result in map(ORDER.run, cases):
-        assert (result.findings, result.met, "operator" in result.end) == ((), True, False), result.told()
+        assert result.findings == (), result.told()
+        assert result.met, result.told()
+        assert "operator" not in result.end, result.told()
 
 
 @pytest.mark.exhaustive
@@ -181,6 +183,7 @@ def test_an_error_in_the_programs_error_handling_is_reported(handle, finding, wa
                 handle(rejection)
 
     result = result_of(program, "reserve/action/rejected")
-    assert (len(result.findings), len(result.warnings)) == (bool(finding), bool(warning)), result.findings
+    assert len(result.findings) == bool(finding), result.findings
+    assert len(result.warnings) == bool(warning), result.findings
     assert finding in "".join(result.findings)
     assert warning in "".join(result.warnings)

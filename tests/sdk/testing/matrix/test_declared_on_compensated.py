@@ -17,4 +17,6 @@ def test_fault_matrix_has_their_cases():
 
     for case, mail_count in (("no-fault", 0), ("sorry/action/reply-lost", 1), ("seat/action/abort-during", 1)):
         result = matrix.run(f"sell/{case}")
-        assert (result.consistent, result.met, len(renewals.mails)) == (True, True, mail_count)
+        assert result.consistent
+        assert result.met
+        assert len(renewals.mails) == mail_count

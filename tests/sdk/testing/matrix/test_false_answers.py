@@ -68,7 +68,8 @@ def test_a_lookup_that_retries_and_lags_only_warns():
         return found if next(answers) % 2 else None
 
     result = matrix_of(lookup=lags).run(LOOKUP_FAILS)
-    assert (result.met, result.findings) == (True, ())
+    assert result.met
+    assert result.findings == ()
     assert "only if the lookup reads data that lags" in result.warnings[0]
 
 
@@ -82,7 +83,9 @@ def test_409_to_a_repeated_key_is_no_rejection():
 def test_a_409_that_is_told_apart_by_its_body_passes():
     options = {"rejected": lambda response: response.json()["error"] == "sold_out"}
     result = matrix_of(lambda: options, key_conflicts=["pay.example"]).run(KEY_IN_USE)
-    assert (result.met, result.findings, result.warnings) == (True, (), ())
+    assert result.met
+    assert result.findings == ()
+    assert result.warnings == ()
 
 
 def test_only_a_declared_host_answers_409_and_an_unused_one_warns():
@@ -129,7 +132,8 @@ def test_headers_credentials_and_the_order_of_fields_may_change():
         return {"json": dict(fields), "headers": {"X-Trace": str(number)}, "auth": ("user", str(number))}
 
     result = matrix_of(options).run("sale/pay/action/reply-lost")
-    assert (result.met, result.warnings) == (True, ())
+    assert result.met
+    assert result.warnings == ()
 
 
 def test_a_response_that_the_next_step_cannot_use_is_not_excused_as_a_limit():

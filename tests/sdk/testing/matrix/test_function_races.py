@@ -103,5 +103,7 @@ MATRICES = {
 )
 def test_correct_race_passes(case, end):
     result = MATRICES[case.partition("/")[0]].run(case)
-    assert (result.met, result.findings, result.warnings) == (True, (), ()), result.report()
+    assert result.met, result.report()
+    assert result.findings == (), result.report()
+    assert result.warnings == (), result.report()
     assert result.end.startswith(end)

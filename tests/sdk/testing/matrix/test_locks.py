@@ -152,7 +152,8 @@ def test_timeline_shows_a_waiter_instead_of_its_dropped_first_call():
         return end, rehearsal
 
     end, rehearsal = run(rehearse)
-    assert (end.failure.reason, end.failure.metadata["saga_id"]) == ("LOCK_TIMED_OUT", "holder")
+    assert end.failure.reason == "LOCK_TIMED_OUT"
+    assert end.failure.metadata["saga_id"] == "holder"
     assert "late waits for its locks" in rehearsal.timeline()
     assert "read/action" not in rehearsal.timeline()
     assert rehearsal.warnings == []

@@ -47,7 +47,8 @@ def with_fallbacks(name=str):
 def assert_pass(matrix, *names):
     for name in names:
         result = matrix.run(name)
-        assert (result.findings, result.met) == ((), True), result.told()
+        assert result.findings == (), result.told()
+        assert result.met, result.told()
 
 
 def findings(matrix, name):
@@ -63,9 +64,12 @@ def test_fault_waits_for_an_attempt_that_works():
 def test_unfired_fault_demands_only_the_worlds_check():
     case = "sale/wrap/action/rejected"
     result = sales().run(case)
-    assert (result.met, result.consistent, result.end) == (False, True, "COMMITTED")
+    assert not result.met
+    assert result.consistent
+    assert result.end == "COMMITTED"
     result = FaultMatrix(sale, input=Order(), world=office("nothing")).run(case)
-    assert (result.met, result.consistent) == (False, False)
+    assert not result.met
+    assert not result.consistent
 
 
 def test_handler_that_never_recovers_is_not_excused():
@@ -139,7 +143,8 @@ def test_scenario_may_expect_a_failed_rollback():
             raise Rejected("no returns")
 
         async def check(self, end):
-            assert (type(end), list(self.effects.values())) == (CompensationFailed, ["seat"])
+            assert type(end) is CompensationFailed
+            assert list(self.effects.values()) == ["seat"]
 
     stuck = Scenario("final", world=lambda: FinalSale(sold_out=["card"]).world(), expect=CompensationFailed)
     assert_pass(sales(stuck), "sale/final/no-fault")

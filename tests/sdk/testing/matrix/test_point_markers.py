@@ -158,7 +158,10 @@ def test_proxy_behaves_like_the_fake():
     assert isinstance(client, Sized)
     assert not callable(client)
     assert not client
-    assert (client, repr(client), hash(client), dir(client)) == (fake, repr(fake), hash(fake), dir(fake))
+    assert client == fake
+    assert repr(client) == repr(fake)
+    assert hash(client) == hash(fake)
+    assert dir(client) == dir(fake)
     assert client.charges.made is fake.charges.made
     assert client.RefusedError is Client.RefusedError
     assert inspect.iscoroutinefunction(client.charges.create_async)

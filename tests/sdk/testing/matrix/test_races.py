@@ -103,7 +103,8 @@ def test_correct_handlers_pass(world):
 
 def test_world_with_one_replica_has_no_race_between_replicas():
     result = run_one(type("Single", (Office,), {"replicas": 1}))
-    assert (result.consistent, result.met) == (True, False)
+    assert result.consistent
+    assert not result.met
 
 
 class ThreadLockAcrossAwait(Office):
@@ -216,7 +217,8 @@ def test_races_between_sagas_are_found(matrix, case, finding):
 )
 def test_correct_sagas_pass_together(world, case, met):
     result = two_sales(world).run(f"sale/{case}")
-    assert (result.consistent, result.met) == (True, met), result.told()
+    assert result.consistent, result.told()
+    assert result.met == met, result.told()
 
 
 @pytest.mark.slow
@@ -275,7 +277,8 @@ async def buy(client, office):
 )
 def test_programs_race_too(world, case, passes):
     result = FaultMatrix.concurrent([buy, (sale, Order(1))], world=world).run(f"sale/{case}")
-    assert (result.consistent, result.met) == (passes, True), result.told()
+    assert result.consistent == passes, result.told()
+    assert result.met, result.told()
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,9 @@ MATRIX = matrix_of(switch, flows)
 )
 def test_switch_keeps_exactly_one_seat(case):
     result = MATRIX.run(case)
-    assert (result.met, result.findings, result.warnings) == (True, (), ()), result.report()
+    assert result.met, result.report()
+    assert result.findings == (), result.report()
+    assert result.warnings == (), result.report()
 
 
 class PackageWorld(World):

@@ -159,7 +159,8 @@ def test_postgresql_aborts_the_transaction_or_the_savepoint(postgres_database, o
     matrix = matrix_of(postgres_database, opened, swallows)
     assert [case.name for case in matrix.cases() if "OperationalError" in case.name] == [SOLD_FAILS]
     aborted = matrix.run(SOLD_FAILS)
-    assert (aborted.met, aborted.findings) == (True, ())
+    assert aborted.met
+    assert aborted.findings == ()
     assert "sell/action #2 SUCCEEDED" in aborted.timeline
     (finding,) = matrix_of(postgres_database, opened, swallows_in_a_savepoint).run(aborted.case).findings
     assert finding.startswith(NOT_SOLD)
@@ -176,7 +177,9 @@ def test_optional_work_in_a_savepoint_passes(sqlite_database, opened):
     cases = [case for case in matrix.cases() if "OperationalError" in case.name]
     assert [case.name for case in cases] == [SOLD_FAILS, AUDIT_FAILS]
     for result in map(matrix.run, cases):
-        assert (result.met, result.findings, result.warnings) == (True, (), ())
+        assert result.met
+        assert result.findings == ()
+        assert result.warnings == ()
 
 
 def test_the_statements_of_a_marked_dependency_do_not_fail(sqlite_database):

@@ -148,7 +148,9 @@ MATRICES = {
 )
 def test_correct_function_passes(case, end):
     result = MATRICES[case.partition("/")[0]].run(case)
-    assert (result.met, result.findings, result.warnings) == (True, (), ()), result.report()
+    assert result.met, result.report()
+    assert result.findings == (), result.report()
+    assert result.warnings == (), result.report()
     assert result.end.partition(":")[0] == end
 
 
@@ -157,7 +159,8 @@ def test_correct_function_passes(case, end):
 def test_no_case_is_a_false_alarm(name):
     matrix = MATRICES[name]
     for result in map(matrix.run, matrix.cases()):
-        assert (result.findings, result.warnings) == ((), ()), result.report()
+        assert result.findings == (), result.report()
+        assert result.warnings == (), result.report()
 
 
 def test_tried_step_without_a_compensation_is_no_pivot():
@@ -184,7 +187,9 @@ def test_fallback_after_a_child_that_is_given_up_gets_faults(child):
                 await saga.retriable("box", reserve(bill))
 
     result = matrix_of(*function_of(sale), flows).run("sale/seat-given-up/elsewhere/action/reply-lost")
-    assert (result.met, result.findings, result.end) == (True, (), "COMMITTED"), result.report()
+    assert result.met, result.report()
+    assert result.findings == (), result.report()
+    assert result.end == "COMMITTED", result.report()
 
 
 def test_uncaught_outage_past_the_pivot_is_reported_with_its_fix():

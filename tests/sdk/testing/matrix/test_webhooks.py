@@ -212,7 +212,8 @@ def test_a_handler_may_refuse_an_event_until_the_wait_begins():
         await passes_on(client, world, saga_id, status)
 
     result = matrix_of(Webhook(refuses, "paid"), checkout(timeout_s=0.5)).run(EARLY)
-    assert (result.end, result.findings) == ("COMMITTED", ())
+    assert result.end == "COMMITTED"
+    assert result.findings == ()
 
 
 def test_an_event_that_needs_the_order_still_overtakes_its_response():

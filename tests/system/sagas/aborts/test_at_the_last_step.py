@@ -61,7 +61,8 @@ async def race(system: ProxiedSystem, saga_id: str, offset_s: float) -> bool:
     was_accepted = await accepted(handle)
     saga = await system.wait_at_rest(saga_id)
     wanted = saga_pb2.Saga.STATE_COMPENSATED if was_accepted else saga_pb2.Saga.STATE_COMMITTED
-    assert (saga.state, saga.unproven) == (wanted, False), f"accepted: {was_accepted}, {offset_s} s after the end"
+    assert saga.state == wanted, f"accepted: {was_accepted}, {offset_s} s after the end"
+    assert not saga.unproven, f"accepted: {was_accepted}, {offset_s} s after the end"
     assert await accepted(handle) is was_accepted
     return was_accepted
 

@@ -61,7 +61,8 @@ async def test_compensations_wait_for_in_flight_call(new_system: NewSystem, how:
         assert not [entry for entry in system.journal.read() if entry.direction == "compensation"]
         lands.set()
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.unproven) == (COMPENSATED, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
         undone = {entry.step for entry in system.journal.read() if entry.direction == "compensation"}
         assert undone == {"a"} | ({"b"} if landing is not REFUSE else set()) | ({"c"} if how == "abort" else set())
         assert len(system.journal.begun("b")) == 1
@@ -79,7 +80,8 @@ async def test_call_is_cancelled_after_grace_period(new_system: NewSystem, how: 
         begun_s = time.monotonic()
         saga = await system.wait_at_rest()
         assert time.monotonic() - begun_s < SOON_S, "it was cancelled, not left to its deadline"
-        assert (saga.state, saga.unproven) == (COMPENSATED, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
         assert len(system.journal.begun("b", "compensation")) == 1
         assert await system.network.deliver("b/action") == [Code.FAILED_PRECONDITION]
         assert [system.participant.effects(step) for step in "abc"] == [0, 0, 0]
@@ -99,7 +101,10 @@ async def test_an_abort_while_the_only_call_is_in_flight(new_system: NewSystem) 
             assert (await system.operator.abort()).abort_requested
         lands.set()
         found = await system.wait_at_rest()
-        assert (found.state, found.unproven, found.failure.reason) == (COMPENSATED, False, "ABORTED")
+        assert found.state == COMPENSATED
+        assert not found.unproven
+        assert found.failure.reason == "ABORTED"
         assert (await system.operator.abort()).state == COMPENSATED
-        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
+        assert system.participant.ever("a") == 1
+        assert system.participant.effects("a") == 0
         assert [entry.verb for entry in await system.operator.audit()] == ["AbortSaga"]

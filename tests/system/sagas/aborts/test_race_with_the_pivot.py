@@ -101,7 +101,8 @@ async def test_an_abort_between_the_decision_and_its_write(timeline_ledger: str)
         assert await abort(node)
         ledger.held_back.set()
         end = (await node.end(S)).saga
-        assert (end.state, end.failure.reason if end.failure else "") == (SagaState.COMPENSATED, "ABORTED")
+        assert end.state == SagaState.COMPENSATED
+        assert (end.failure.reason if end.failure else "") == "ABORTED"
         assert node.participants.sides(S) == ["a/action#1", "a/compensation#1"]
         assert await abort(node)
 
@@ -136,7 +137,9 @@ async def test_either_abort_or_pivot_wins(timeline_ledger: str, *, abort_first: 
         sides = node.participants.sides(S)
         assert await abort(node) is accepted
     if accepted:
-        assert (end.state, end.failure.reason if end.failure else "") == (SagaState.COMPENSATED, "ABORTED")
+        assert end.state == SagaState.COMPENSATED
+        assert (end.failure.reason if end.failure else "") == "ABORTED"
         assert sides == ["a/action#1", "a/compensation#1"]
     else:
-        assert (end.state, sides) == (SagaState.COMMITTED, ["a/action#1", "p/action#1"])
+        assert end.state == SagaState.COMMITTED
+        assert sides == ["a/action#1", "p/action#1"]

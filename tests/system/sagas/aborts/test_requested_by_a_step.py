@@ -52,7 +52,9 @@ async def test_abort_before_pivot_rolls_back(new_system: NewSystem) -> None:
         system.participant.does("a/action", ASKS, OK)
         await system.start(definition())
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.failure.reason) == (saga_pb2.Saga.STATE_COMPENSATED, "ABORTED_BY_STEP")
+        assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
+        assert saga.failure.reason == "ABORTED_BY_STEP"
         assert saga.failure.message == WHY
-        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
+        assert system.participant.ever("a") == 1
+        assert system.participant.effects("a") == 0
         assert not system.journal.begun("p")

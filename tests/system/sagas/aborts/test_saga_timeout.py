@@ -48,7 +48,9 @@ async def test_saga_timeout_stops_actions_but_not_compensations(tmp_path: Path) 
         if system.journal.begun("c"):
             break
 
-    assert (saga.state, saga.failure.reason, saga.unproven) == (saga_pb2.Saga.STATE_COMPENSATED, "TIMED_OUT", False)
+    assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
+    assert saga.failure.reason == "TIMED_OUT"
+    assert not saga.unproven
     (hung,) = system.journal.begun("c")
     assert hung.deadline_left_s is not None
     assert hung.deadline_left_s <= timeout_s

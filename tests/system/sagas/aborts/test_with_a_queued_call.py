@@ -53,5 +53,6 @@ async def test_queued_call_is_dropped_on_abort(tmp_path: Path) -> None:
         found = await handle.get()
     assert isinstance(ended, Compensated)
     assert [row.state for row in found.intents] == [saga_pb2.Intent.STATE_DROPPED]
-    assert (found.unproven, found.attention_required) == (False, False)
+    assert not found.unproven
+    assert not found.attention_required
     assert [seen.metadata["amends-saga-id"] for seen in full.seen] == ["first"]

@@ -36,11 +36,13 @@ async def test_abort_before_retriable_step_is_accepted(new_system: NewSystem) ->
         await system.start(definition())
         await eventually(lambda: bool(system.journal.begun("a")), what="a is in flight")
         aborted = await system.operator.abort()
-        assert (aborted.abort_requested, aborted.point_of_no_return_passed) == (True, False)
+        assert aborted.abort_requested
+        assert not aborted.point_of_no_return_passed
         works.set()
         assert (await system.wait_at_rest()).state == saga_pb2.Saga.STATE_COMPENSATED
         assert not system.journal.begun("r")
-        assert (system.participant.ever("a"), system.participant.effects("a")) == (1, 0)
+        assert system.participant.ever("a") == 1
+        assert system.participant.effects("a") == 0
 
 
 async def test_abort_after_retriable_intent_is_refused(new_system: NewSystem) -> None:
@@ -60,4 +62,5 @@ async def test_abort_after_retriable_intent_is_refused(new_system: NewSystem) ->
         refusal = await refused(system.operator.abort())
         assert (refusal.code, refusal.reason) == PAST_POINT
         assert [entry.verb for entry in await system.operator.audit()] == ["AbortSagaRefused"]
-        assert (system.participant.effects("a"), system.participant.effects("r")) == (1, 1)
+        assert system.participant.effects("a") == 1
+        assert system.participant.effects("r") == 1

@@ -133,7 +133,9 @@ async def test_an_operator_supplies_the_output_of_a_refused_child(address):
     await cli("deadletter", "resolve", "p/ship/action/1", "happened", "--response", '{"code": "x"}', "--reason", "ok")
     await shows("SLEEPING", "saga", "get", "p")
     ship, rest = json.loads(await cli("saga", "get", "p", "--json"))["intents"]
-    assert (ship["request"]["sku"], ship["response"]["code"], ship["childSagaId"]) == ("lost", "x", "p~ship")
+    assert ship["request"]["sku"] == "lost"
+    assert ship["response"]["code"] == "x"
+    assert ship["childSagaId"] == "p~ship"
     assert rest["sleepDuration"] == "1800s"
 
 

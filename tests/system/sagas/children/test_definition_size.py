@@ -124,5 +124,6 @@ def test_json_definitions_that_name_each_other_are_refused_by_the_limit(tmp_path
 def test_unused_files_of_named_children_do_not_count():
     definitions = [leaf_with_unused_file(1 << 20), by_name("g1", "g0", 5)]
     _, parent = checked_together([Candidate("", each.name, each) for each in definitions], None)
-    assert (parent.faults, parent.warnings) == ((), ())
+    assert parent.faults == ()
+    assert parent.warnings == ()
     assert parent.definition.ByteSize() < REGISTRATION_LIMIT_BYTES

@@ -118,7 +118,8 @@ def test_correct_code_passes_every_case(matrix):
 )
 def test_a_fault_reaches_its_saga(name, end):
     result = ORDER.run(f"order/{name}")
-    assert (result.met, result.consistent) == (True, True), result.report()
+    assert result.met, result.report()
+    assert result.consistent, result.report()
     assert result.end.startswith(end)
 
 

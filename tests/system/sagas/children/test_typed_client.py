@@ -77,7 +77,8 @@ async def test_a_parent_reads_the_output_of_its_child(rehearsal, depot):
         await handle.result() == await child.result() == await handle.step_response(first) == Shipped("Oslo", "to-Oslo")
     )
     saga = await handle.get()
-    assert (saga.intents[0].child_saga_id, (await child.get()).parent_saga_id) == ("p~first", "p")
+    assert saga.intents[0].child_saga_id == "p~first"
+    assert (await child.get()).parent_saga_id == "p"
     assert saga.deadline_time.ToDatetime() - saga.create_time.ToDatetime() == timeout_of(parent) == 70 * MINUTE
     assert depot.counts == {"booked Oslo": 1}
     with pytest.raises(SagaNotFoundError, match="has ended without the child of step 'skipped'"):
@@ -171,7 +172,9 @@ async def test_a_saga_does_not_undo_a_method_whose_outcome_is_unknown(rehearsal,
 @with_depot
 async def test_a_saga_undoes_an_unknown_outcome_if_the_step_asks_for_it(rehearsal, depot):
     end = await rehearsal.run(offline_booking(OnUnknown.COMPENSATE), Parcel("Offline"))
-    assert (type(end), end.unproven, depot.counts) == (Compensated, True, {"booked Offline": -1})
+    assert type(end) is Compensated
+    assert end.unproven
+    assert depot.counts == {"booked Offline": -1}
 
 
 @with_depot
@@ -188,8 +191,12 @@ async def test_a_parent_waits_for_the_operator_of_its_child_and_says_why(rehears
     with pytest.raises(WaitTimeoutError, match=why):
         await handle.wait(MINUTE)
 
-    assert (letter.saga_id, letter.step, letter.direction) == ("o~ship.0", "book", "COMPENSATION")
-    assert (letter.reason, letter.error_reason, letter.definition_name) == ("REFUSED", "FROZEN", "shipment")
+    assert letter.saga_id == "o~ship.0"
+    assert letter.step == "book"
+    assert letter.direction == "COMPENSATION"
+    assert letter.reason == "REFUSED"
+    assert letter.error_reason == "FROZEN"
+    assert letter.definition_name == "shipment"
     assert "the depot is frozen" in letter.message
 
     depot.is_frozen = False
@@ -331,7 +338,8 @@ async def test_a_sleep_from_data_postpones_the_default_timeout_after_the_pivot(r
     await asyncio.sleep(DAY.total_seconds())
     rehearsal.kill()
     assert not (await rehearsal.settled(handle.saga_id)).dead_letters
-    assert (depot.counts, (rehearsal.now - began).days) == ({"told Oslo": 1}, 32)
+    assert depot.counts == {"told Oslo": 1}
+    assert (rehearsal.now - began).days == 32
     with pytest.raises(InvalidRequestError, match="grace would sleep beyond the limit of 400 days"):
         await rehearsal.client.start(saga, Reminder(began, 401 * DAY))
 

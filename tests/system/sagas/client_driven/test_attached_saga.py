@@ -40,7 +40,8 @@ async def test_leaving_the_block_decides_nothing(client, store):
 
     saga = client.attach("s", create=True, **TIMEOUTS)
     assert isinstance(await raised(saga, fail), KeyError)
-    assert (saga.outcome, (await client.get("s")).state) == (None, Saga.STATE_RUNNING)
+    assert saga.outcome is None
+    assert (await client.get("s")).state == Saga.STATE_RUNNING
     for late in (saga.commit(), saga.abort(), saga.call("b", take, Item("b"))):
         with pytest.raises(amends.SagaNotRunningError):
             await late
@@ -59,7 +60,8 @@ async def test_saga_stays_open_while_clients_attach_and_then_times_out(client, s
         assert (await client.get("s")).state == Saga.STATE_RUNNING
     await asyncio.sleep(110)
     async with client.attach("s") as saga:
-        assert (type(saga.outcome), saga.outcome.reason) == (Compensated, "IDLE_TIMEOUT")
+        assert type(saga.outcome) is Compensated
+        assert saga.outcome.reason == "IDLE_TIMEOUT"
         with pytest.raises(amends.SagaNotRunningError):
             await saga.call("b", take, Item("b"))
         with pytest.raises(amends.SagaCompensated):

@@ -50,12 +50,14 @@ async def test_rejection_and_reused_name_leave_the_saga_running(client, store):
         for _ in range(2):
             with pytest.raises(StepRejected) as rejected:
                 await saga.call("a", take, Item("sold-out"))
-            assert (rejected.value.reason, rejected.value.message) == ("SOLD_OUT", "sold-out is unavailable")
+            assert rejected.value.reason == "SOLD_OUT"
+            assert rejected.value.message == "sold-out is unavailable"
             assert isinstance(await raised(saga.effect("e", undo=drop), lambda e: e.reject("full")), StepRejected)
         with pytest.raises(amends.StepNameInUseError):
             await saga.call("a", take, Item("b"))
         await asyncio.gather(saga.call("b", take, Item("b")), saga.call("b", take, Item("b")))
-    assert (saga.outcome, store.log) == (Committed(saga.saga_id, None), ["b"])
+    assert saga.outcome == Committed(saga.saga_id, None)
+    assert store.log == ["b"]
 
 
 @with_store

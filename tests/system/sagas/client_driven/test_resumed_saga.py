@@ -30,7 +30,8 @@ async def test_rerun_rolls_back_and_names_steps_that_it_never_requested(client, 
     with pytest.raises(SagaCompensated, match="these steps: tea, cup"):
         async with client.open("s", resume="rerun") as saga:
             await saga.call("pot", take, Item("pot"))
-    assert (type(saga.outcome), store.names("s")) == (Compensated, [])
+    assert type(saga.outcome) is Compensated
+    assert store.names("s") == []
 
 
 @with_store
@@ -70,7 +71,8 @@ async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, st
         saga.keep("cup", "unknown")
         with pytest.raises(amends.DefinitionError, match="got list"):
             saga.keep(["cup"])
-    assert (saga.outcome, store.log) == (Committed("s", None), ["quote", "tea", "cup"])
+    assert saga.outcome == Committed("s", None)
+    assert store.log == ["quote", "tea", "cup"]
     assert not saga.outcome.unproven
     with pytest.raises(amends.InvalidRequestError, match="rerun"):
         client.open("s", resume="re-run")
@@ -87,7 +89,8 @@ async def test_plain_resume_with_an_unclaimed_step_commits_as_unproven(client, s
             saga.keep("lid")
         (record,) = [each for each in caplog.records if each.name == "amends.client"]
         assert "never requested or awaited: tea, cup;" in record.getMessage()
-        assert (saga.outcome.unproven, (await client.get("s")).unproven) == (True, True)
+        assert saga.outcome.unproven
+        assert (await client.get("s")).unproven
 
     assert store.names("s") == ["cup", "lid", "pot", "tea"]
 
@@ -110,7 +113,8 @@ async def test_commit_cannot_overtake_a_call_of_another_task(client, store):
         async with client.open("s") as saga:
             forgotten = asyncio.create_task(saga.call("tea", take, Item("tea")))
     await asyncio.wait([forgotten])
-    assert (type(saga.outcome), type(forgotten.exception())) == (Compensated, amends.SagaNotRunningError)
+    assert type(saga.outcome) is Compensated
+    assert type(forgotten.exception()) is amends.SagaNotRunningError
 
 
 @with_store
@@ -119,7 +123,8 @@ async def test_exit_repeats_an_interrupted_commit_with_its_steps(client, store):
         async with client.open("s") as saga:
             with suppress(TimeoutError):
                 await asyncio.wait_for(saga.commit(pivot=saga.defer("ship", take, Item("ship"))), 1)
-    assert (saga.outcome, store.log) == (Committed("s", None), ["ship"])
+    assert saga.outcome == Committed("s", None)
+    assert store.log == ["ship"]
 
 
 @with_store
@@ -129,7 +134,8 @@ async def test_exit_repeats_an_interrupted_abort(client, store):
             await saga.call("tea", take, Item("tea"))
             with suppress(TimeoutError):
                 await asyncio.wait_for(saga.abort("changed my mind"), 1)
-    assert (saga.outcome.failure.message, store.log) == ("changed my mind", ["tea", "undo tea"])
+    assert saga.outcome.failure.message == "changed my mind"
+    assert store.log == ["tea", "undo tea"]
 
 
 class Jobs:
@@ -179,8 +185,11 @@ async def test_rejection_of_a_repeated_effect_does_not_erase_the_first_attempt(c
             fallbacks.append(rejected)
 
     end = (await raised(client.open("s", resume=True), body)).end
-    assert (type(end), end.reason, end.unproven) == (Compensated, "OUTCOME_UNKNOWN", True)
-    assert (store.log, fallbacks) == (["job", "undo job"], [])
+    assert type(end) is Compensated
+    assert end.reason == "OUTCOME_UNKNOWN"
+    assert end.unproven
+    assert store.log == ["job", "undo job"]
+    assert fallbacks == []
 
 
 @with_store
@@ -219,7 +228,8 @@ async def test_overlapping_runs_leave_one_job_or_none(client, store, by_key, fir
 
     saga, commits = await client.get("s"), by_key and not second_refused
     assert saga.state == (Saga.STATE_COMMITTED if commits else Saga.STATE_COMPENSATED)
-    assert (store.names("s"), saga.attention_required) == (["job"] * commits, False)
+    assert store.names("s") == ["job"] * commits
+    assert not saga.attention_required
     assert (told[1] == Committed("s", None)) == commits
     assert not by_key or first_s == 30 or not isinstance(told[0], StepRejected)
 
@@ -229,7 +239,8 @@ async def test_tasks_with_one_effect_name_perform_it_once(client, store):
     jobs = Jobs(store, by_key=False)
     async with client.open("s") as saga:
         await asyncio.gather(*(jobs.wrap(saga, takes_s=5) for _ in range(3)))
-    assert (store.log, (await client.get("s")).attention_required) == (["job"], False)
+    assert store.log == ["job"]
+    assert not (await client.get("s")).attention_required
 
 
 @pytest.mark.parametrize("refused", [False, True])
@@ -266,7 +277,8 @@ async def test_cancellation_around_a_block_needs_no_operator(client, store, late
 
     saga = await client.get("s")
     assert saga.state == (Saga.STATE_COMMITTED if caught else Saga.STATE_COMPENSATED)
-    assert (saga.dead_letters, saga.unproven) == ([], False)
+    assert saga.dead_letters == []
+    assert not saga.unproven
     assert store.names("s") == ["job"] * (caught and moment > 2)
 
 
@@ -274,7 +286,8 @@ async def test_cancellation_around_a_block_needs_no_operator(client, store, late
 async def test_announcement_whose_response_is_lost_in_a_rollback_is_withdrawn(client, store):
     with delayed(pb.AnnounceStepRequest, lost=lambda: client.abort("s")), pytest.raises(SagaCompensated) as error:
         await Jobs(store, by_key=False).run(client)
-    assert (error.value.end.reason, store.log) == ("ABORTED", [])
+    assert error.value.end.reason == "ABORTED"
+    assert store.log == []
 
 
 @with_store

@@ -49,14 +49,14 @@ async def reason(request):
 async def test_client_continues_after_a_rejection(rehearsal, steps, client):
     """S3."""
     rejection = (await client.execute("rejected")).rejection
-    assert (rejection.reason, rejection.status_code, rejection.message) == (
-        "NO_STOCK",
-        "FAILED_PRECONDITION",
-        "out of stock",
-    )
+    assert rejection.reason == "NO_STOCK"
+    assert rejection.status_code == "FAILED_PRECONDITION"
+    assert rejection.message == "out of stock"
     assert (await client.execute("a")).intent.response == packed(DoResponse(effect_id="id-a", name="a"))
     saga = await client.commit()
-    assert (saga.state, saga.step_count, saga.succeeded_step_count) == (Saga.STATE_COMMITTED, 2, 1)
+    assert saga.state == Saga.STATE_COMMITTED
+    assert saga.step_count == 2
+    assert saga.succeeded_step_count == 1
     assert await client.commit() == saga
     assert (await client.execute("rejected")).rejection == rejection
     assert await reason(client.execute("b")) == "SAGA_NOT_RUNNING"
@@ -79,7 +79,8 @@ async def test_abort_compensates_newest_first_then_runs_the_apology(rehearsal, s
     assert await reason(client.commit()) == "SAGA_NOT_RUNNING"
     assert await reason(client.announce("hotel")) == "SAGA_NOT_RUNNING"
     saga = await client.finished()
-    assert (saga.state, saga.unproven) == (Saga.STATE_COMPENSATED, False)
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert not saga.unproven
     assert steps.log[5:] == ["undo d", "undo own-c", "undo own-b", "undo booking", "undo id-a", "do changed my mind"]
     assert steps.undo_targets == ["same", "same", "same", "other", "same"]
 
@@ -107,7 +108,8 @@ async def test_unknown_outcome_is_looked_up_or_rolls_back(rehearsal, steps, clie
 @with_open_saga
 async def test_step_can_abort_the_saga(rehearsal, steps, client):
     response = await client.execute("aborting")
-    assert (response.intent.state, response.saga_failure.message) == (Intent.STATE_SUCCEEDED, "fraud")
+    assert response.intent.state == Intent.STATE_SUCCEEDED
+    assert response.saga_failure.message == "fraud"
     await client.finished()
     assert steps.log == ["do aborting", "undo id-aborting"]
 
@@ -142,7 +144,8 @@ async def test_commit_steps_run_without_the_client_across_a_crash(rehearsal, ste
 async def test_rejected_pivot_rolls_back(rehearsal, steps, client):
     await client.execute("a")
     saga = await client.commit(commit_step("rejected", "PIVOT"), commit_step("notify", "RETRIABLE"))
-    assert (saga.state, saga.failure.reason) == (Saga.STATE_COMPENSATED, "NO_STOCK")
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert saga.failure.reason == "NO_STOCK"
     assert steps.log == ["do a", "undo id-a"]
 
 
@@ -251,7 +254,8 @@ async def test_rollback_waits_for_the_report(rehearsal, steps, client):
 async def test_report_closes_the_dead_letter_of_a_parked_effect(rehearsal, steps, client):
     await client.announce("hotel")
     (letter,) = (await rehearsal.settled("s")).dead_letters
-    assert (letter.reason, steps.log) == (DeadLetter.REASON_OUTCOME_UNKNOWN, [])
+    assert letter.reason == DeadLetter.REASON_OUTCOME_UNKNOWN
+    assert steps.log == []
     assert await reason(rehearsal.retry(letter.dead_letter_id)) == "NOTHING_TO_REPEAT"
     await client.report("hotel", "booking")
     assert not (await client.finished()).attention_required
@@ -278,7 +282,8 @@ async def test_late_report_opens_one_dead_letter(rehearsal, steps, client):
         await client.report("hotel", "booking")
     saga = (await client.stub.WaitSaga(pb.WaitSagaRequest(saga_id="s"))).saga
     (letter,) = saga.dead_letters
-    assert (saga.state, letter.reason) == (Saga.STATE_COMPENSATED, DeadLetter.REASON_LATE_REPORT)
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert letter.reason == DeadLetter.REASON_LATE_REPORT
     assert letter.compensation_request == packed(UndoRequest(effect_id="booking"))
     assert not (await rehearsal.resolve(letter.dead_letter_id, RESOLUTION_UNDONE_BY_HAND)).attention_required
     assert steps.log == ["undo hotel"]
@@ -291,7 +296,9 @@ async def test_contradicting_reports_open_dead_letters(rehearsal, steps, client)
         assert (await client.report("hotel", effect_id)).intent.response == packed(UndoRequest(effect_id="first"))
     assert [letter.reason for letter in (await client.get()).dead_letters] == [DeadLetter.REASON_LATE_REPORT] * 2
     saga = await client.commit(commit_step("ship", "PIVOT"))
-    assert (saga.state, saga.failure.reason, steps.log) == (Saga.STATE_COMPENSATED, "LATE_REPORT", ["undo first"])
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert saga.failure.reason == "LATE_REPORT"
+    assert steps.log == ["undo first"]
 
 
 @with_open_saga
@@ -313,7 +320,8 @@ async def test_timeout_and_failure_policy_apply(rehearsal, steps, client):
         await other.execute("a")
         await other.execute("stuck")
         saga = await rehearsal.settled(policy)
-        assert (saga.failure.reason, saga.compensations_owed) == ("TIMED_OUT", owed)
+        assert saga.failure.reason == "TIMED_OUT"
+        assert saga.compensations_owed == owed
 
 
 @with_open_saga

@@ -68,7 +68,9 @@ async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
         (saga,) = (
             await node.sagas.ListSagas(pb.ListSagasRequest(definition_name="client:trip", participant="steps"))
         ).sagas
-        assert (saga.state, saga.step_count, saga.succeeded_step_count) == (Saga.STATE_COMPENSATED, 5, 3)
+        assert saga.state == Saga.STATE_COMPENSATED
+        assert saga.step_count == 5
+        assert saga.succeeded_step_count == 3
 
 
 async def test_restart_keeps_a_retry_apart_from_a_second_attempt(tmp_path, ledger, steps):
@@ -114,7 +116,8 @@ async def test_retention_removes_the_steps(tmp_path, steps):
         async with asyncio.timeout(30):
             while not (saga := await client.get()).purged:
                 await pause()
-        assert (saga.state, saga.step_count) == (Saga.STATE_COMMITTED, 1)
+        assert saga.state == Saga.STATE_COMMITTED
+        assert saga.step_count == 1
         await client.open(resume=True)
         assert (await refused(client.execute("a"))).reason == "SAGA_NOT_RUNNING"
     assert query(tmp_path / "ledger.db", "SELECT * FROM saga_step") == []

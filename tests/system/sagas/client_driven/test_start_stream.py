@@ -135,7 +135,8 @@ def test_descriptors_are_sent_again_once_after_a_miss(traffic, steps, cause):
 
     rehearse(main, steps)
     assert len(steps.log) == len(set(steps.log)) == 9
-    assert (traffic.transfers, traffic.unary) == (2, [])
+    assert traffic.transfers == 2
+    assert traffic.unary == []
 
 
 def test_errors_are_those_of_the_unary_call(traffic, steps):
@@ -258,7 +259,9 @@ def test_trace_context_and_baggage_reach_the_participant(traffic):
         context.detach(token)
 
     rehearse(main, Traced())
-    assert (headers["traceparent"][3:35], headers["baggage"], traffic.unary) == (f"{0xABC:032x}", "tenant=t1", [])
+    assert headers["traceparent"][3:35] == f"{0xABC:032x}"
+    assert headers["baggage"] == "tenant=t1"
+    assert traffic.unary == []
 
 
 def test_bad_requests_fail_alone(traffic, steps):
@@ -283,7 +286,8 @@ def test_request_has_its_own_deadline(traffic, steps):
         step = pb.ExecuteStepRequest(saga_id="s", driver=1, step="a", method=DO, request=packed(DoRequest(amount=1)))
         with pytest.raises(TimeoutError):
             await stream.send(step, timeout_ms=500)
-        assert (steps.log, traffic.streams[0]._in_flight) == (["do "], {})
+        assert steps.log == ["do "]
+        assert traffic.streams[0]._in_flight == {}
 
     rehearse(main, steps)
 

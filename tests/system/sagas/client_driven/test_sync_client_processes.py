@@ -31,7 +31,8 @@ async def run_program(name, store, folder):
     command = (sys.executable, "-m", sync_programs.__name__, name, store.coordinator.address, folder)
     async with spawn_async(*command, cwd=CHECKOUT, stderr=subprocess.PIPE) as process:
         errors = (await process.communicate())[1].decode()
-    assert (process.returncode, "Traceback" in errors) == (0, False), errors
+    assert process.returncode == 0, errors
+    assert "Traceback" not in errors, errors
 
 
 @pytest.mark.exhaustive

@@ -77,7 +77,9 @@ async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
         assert [(each.step, each.reason) for each in saga.dead_letters] == [
             ("b", saga_pb2.DeadLetter.REASON_BUDGET_SPENT)
         ]
-        assert (saga.compensations_owed, system.participant.effects("a"), system.participant.effects("b")) == (1, 0, 1)
+        assert saga.compensations_owed == 1
+        assert system.participant.effects("a") == 0
+        assert system.participant.effects("b") == 1
         system.participant.does("b/compensation", OK)
         await system.operator.retry(await system.operator.open_letter("b", "compensation"))
         system.verify(await system.once(lambda saga: saga.state == COMPENSATED))
@@ -93,8 +95,10 @@ async def test_halt_waits_for_dead_letter(tmp_path: Path) -> None:
         await system.start(definition(HALT, SHORT))
         saga = await system.once(lambda saga: saga.state == FAILED)
         system.verify(saga)
-        assert (saga.compensations_owed, system.participant.effects("a")) == (2, 1)
+        assert saga.compensations_owed == 2
+        assert system.participant.effects("a") == 1
         assert not system.journal.begun("a", "compensation")
         await system.operator.resolve(await system.operator.open_letter("b", "compensation"), "UNDONE_BY_HAND")
         system.verify(await system.once(lambda saga: saga.state == COMPENSATED))
-        assert (system.participant.effects("a"), system.participant.effects("b")) == (0, 1)
+        assert system.participant.effects("a") == 0
+        assert system.participant.effects("b") == 1

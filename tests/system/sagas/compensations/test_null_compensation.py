@@ -38,12 +38,14 @@ async def test_compensation_is_null_at_same_participant(database: BarrierDatabas
         system.network.does("b/action", Fate.LATE)
         system.network.does("b/compensation", Fate.DOUBLED)
         saga = await system.wait_at_rest(undone_by(GUARDED))
-        assert (saga.state, saga.unproven) == (COMPENSATED, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
         assert await system.network.deliver("b/compensation") == [OK]
         assert set(await system.network.deliver("b/action")) == {REFUSED}
         assert system.network.targets["b/compensation"] == {"same"}
         (undo,) = (row for row in saga.intents if row.direction == saga_pb2.DIRECTION_COMPENSATION)
-        assert (undo.state, undo.attempt_count) == (saga_pb2.Intent.STATE_SUCCEEDED, 1)
+        assert undo.state == saga_pb2.Intent.STATE_SUCCEEDED
+        assert undo.attempt_count == 1
         assert system.ran == []
         assert database.effects() == []
 
@@ -55,7 +57,8 @@ async def test_compensation_runs_once_at_other_participant(database: BarrierData
         system.network.does("b/action", Fate.LATE)
         system.network.does("b/compensation", Fate.DOUBLED)
         saga = await system.wait_at_rest(undone_by(KEYED))
-        assert (saga.state, saga.unproven) == (COMPENSATED, True)
+        assert saga.state == COMPENSATED
+        assert saga.unproven
         assert await system.network.deliver("b/compensation") == [OK]
         assert system.network.targets["b/compensation"] == {"other"}
         assert system.ran == ["b/compensation"]

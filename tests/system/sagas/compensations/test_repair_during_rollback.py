@@ -58,7 +58,9 @@ async def test_continue_compensates_past_dead_letter(new_system: NewSystem, how:
         await system.start(definition(CONTINUE))
         await eventually(lambda: bool(system.journal.begun("a", "compensation")), what="the oldest is being undone")
         waits = await system.get()
-        assert (waits.state, waits.compensations_owed, waits.attention_required) == (COMPENSATING, 2, True)
+        assert waits.state == COMPENSATING
+        assert waits.compensations_owed == 2
+        assert waits.attention_required
         await settle(system, how)
         assert (await system.get()).state == COMPENSATING
         works.set()

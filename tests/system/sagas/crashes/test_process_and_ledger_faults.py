@@ -83,7 +83,8 @@ async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:
                 again = pb.StartSagaRequest(saga_id="new", definition_name=known.definition_name, input=known.input)
                 refusal = await refused(stub.StartSaga(again, timeout=30))
                 assert (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga.state == saga_pb2.Saga.STATE_RUNNING
-        assert (refusal.code, refusal.reason) == (grpc.StatusCode.UNAVAILABLE, "LEDGER_UNAVAILABLE")
+        assert refusal.code == grpc.StatusCode.UNAVAILABLE
+        assert refusal.reason == "LEDGER_UNAVAILABLE"
         assert refusal.retry_s > 0
         assert "lock" not in refusal.message
         assert all(not isinstance(end, Exception) for end in await asyncio.gather(*(h.wait(BOUND) for h in handles)))

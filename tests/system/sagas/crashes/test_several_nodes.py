@@ -166,4 +166,5 @@ async def test_node_is_adopted_after_a_database_outage(first, tmp_path, postgres
             await victim.kill()
         for saga_id in "xyz":
             assert isinstance(await first.client.run(definition, ScenarioInput(), saga_id=saga_id), Committed)
-        assert (len(participant.calls("a/action")), len(participant.calls("b/action"))) == (3, 6)
+        assert len(participant.calls("a/action")) == 3
+        assert len(participant.calls("b/action")) == 6

@@ -97,11 +97,13 @@ async def test_restored_saga_commits_after_the_release(tmp_path, database):
 
     async with node(tmp_path, steps, ledger_url=url, start_held=True) as first:
         restored = await first.client.get("s")
-        assert (restored.state, restored.HasField("pause_time")) == (saga_pb2.Saga.STATE_RUNNING, True)
+        assert restored.state == saga_pb2.Saga.STATE_RUNNING
+        assert restored.HasField("pause_time")
         await eventually(lambda: time.time() > restored.deadline_time.seconds + 2, what="the timeout has passed")
         assert await first.client.get("s") == restored
     async with node(tmp_path, steps, ledger_url=url) as second:
-        assert (await second.client.get("s"), len(steps.log)) == (restored, 3)
+        assert await second.client.get("s") == restored
+        assert len(steps.log) == 3
         hurried = await OperatorServiceStub(second.channel).RunSagaNow(RunSagaNowRequest(saga_id="s"))
         assert hurried.saga.pause_time == restored.pause_time
         await OperatorServiceStub(second.channel).ReleaseHold(ReleaseHoldRequest(scope=Hold.SCOPE_EVERYTHING))

@@ -150,11 +150,13 @@ async def test_running_sagas_keep_their_version_through_restarts(tmp_path: Path)
             assert steps.sides("longer") == ["a/action", "x/action", "b/action", "c/action"]
             # Requesting the old version does not change the default, even right after a restart.
             assert isinstance(await client.run(FIRST, ScenarioInput(amount=7), saga_id="again"), Committed)
-            assert (steps.sides("again"), built_by(steps, "again")) == (FORWARD, {"ABC"})
+            assert steps.sides("again") == FORWARD
+            assert built_by(steps, "again") == {"ABC"}
             newest = await start_by_name(client, "new")
             assert newest == (await client.get("shorter")).definition_version != first
             assert isinstance(await client.handle(SHORTER, "new").wait(BOUND), Committed)
-            assert (steps.sides("new"), built_by(steps, "new")) == (["a/action", "c/action"], {"AC"})
+            assert steps.sides("new") == ["a/action", "c/action"]
+            assert built_by(steps, "new") == {"AC"}
             assert await start_by_name(client, "newest") == newest
 
 
@@ -206,7 +208,8 @@ async def test_new_descriptors_change_no_running_saga(
         async with SagaClient(process.address) as client:
             assert isinstance(await client.handle(FIRST, "forward").wait(BOUND), Committed)
             assert isinstance(await client.handle(FIRST, "backward").wait(BOUND), Compensated)
-            assert (steps.sides("forward"), steps.sides("backward")) == (FORWARD, BACKWARD)
+            assert steps.sides("forward") == FORWARD
+            assert steps.sides("backward") == BACKWARD
             assert built_by(steps, "forward") | built_by(steps, "backward") == {"ABC"}
             assert isinstance(await client.run(FIRST, ScenarioInput(amount=7), saga_id="again"), Committed)
             assert (await client.get("again")).definition_version == first

@@ -77,6 +77,7 @@ async def test_the_pivot_waits_for_every_branch(new_system: NewSystem) -> None:
         system.participant.does("b/action", REFUSE)
         await system.start(definition())
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.point_of_no_return_passed) == (saga_pb2.Saga.STATE_COMPENSATED, False)
+        assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
+        assert not saga.point_of_no_return_passed
         assert not system.journal.begun("p")
         assert system.participant.effects("a") == 0

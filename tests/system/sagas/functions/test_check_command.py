@@ -236,7 +236,8 @@ async def test_a_masked_history_needs_reveal_and_an_unused_function_can_go(check
         masked = await check(edits, *options, environment=environment)
         revealed = await check(edits, *options, environment=environment, flags=["--reveal"])
 
-    assert (masked.returncode, revealed.returncode) == (1, 0)
+    assert masked.returncode == 1
+    assert revealed.returncode == 0
     assert "not replayed, because the history is masked; run `amends --reveal check`" in masked.stdout
     assert "No unfinished saga needs the older function upgrade" in revealed.stdout
 
@@ -291,7 +292,8 @@ async def test_only_a_function_needs_a_compensation_past_its_point_of_no_return(
             driver.cancel()
 
     (finding,) = json.loads(result.stdout)["findings"]
-    assert (finding["definition_name"], finding["step"]) == ("renew", "final.Shop/CompensateReserve")
+    assert finding["definition_name"] == "renew"
+    assert finding["step"] == "final.Shop/CompensateReserve"
 
 
 PAY = 'await saga.pivot("pay", charge(bill))'

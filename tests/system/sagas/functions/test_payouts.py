@@ -117,7 +117,8 @@ async def test_each_payee_is_paid_once_or_gets_everything_back(system, database)
 
     assert await handle.result(BOUND) == list(DECLINED)
     saga = await handle.get()
-    assert (saga.unproven, list(saga.dead_letters)) == (False, [])
+    assert not saga.unproven
+    assert list(saga.dead_letters) == []
 
     for payee, cents in enumerate(AMOUNTS):
         if payee in DECLINED:

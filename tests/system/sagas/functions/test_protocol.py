@@ -137,8 +137,12 @@ async def test_a_function_goes_on_after_a_rejected_pivot_and_a_sleep(on_each_dat
         await run.end(output=packed(OUTPUT))
 
         saga = await operator.wait_for_state("COMMITTED")
-        assert (saga.output, saga.step_count, saga.succeeded_step_count) == (packed(OUTPUT), 5, 4)
-        assert (saga.function, saga.client_driven, saga.input) == (True, False, packed(ScenarioInput()))
+        assert saga.output == packed(OUTPUT)
+        assert saga.step_count == 5
+        assert saga.succeeded_step_count == 4
+        assert saga.function is True
+        assert not saga.client_driven
+        assert saga.input == packed(ScenarioInput())
 
 
 async def test_a_run_need_not_wait_for_the_answer_to_its_launch(on_sqlite):
@@ -166,7 +170,8 @@ async def test_signals_queue_and_a_cancelled_wait_takes_none(on_each_database):
 
         await run.end(rejection={"reason": "CANCELLED"})
         saga = await operator.wait_for_state("COMPENSATED")
-        assert (saga.failure.reason, saga.given_up) == ("CANCELLED", False)
+        assert saga.failure.reason == "CANCELLED"
+        assert not saga.given_up
         assert intent_of(saga, "stop-1").state == Intent.STATE_DROPPED
         await run.signal("stop", 2)
         assert (await refused(run.signal("stop", 4))).reason == "SIGNAL_NOT_EXPECTED"
@@ -194,7 +199,8 @@ async def test_an_abort_waits_for_the_pivot_even_if_its_caller_has_gone(on_each_
 
         if code is DECLINED:
             saga = await operator.wait_for_state("COMPENSATED")
-            assert (saga.abort_requested, saga.failure.message) == (True, "the customer left")
+            assert saga.abort_requested
+            assert saga.failure.message == "the customer left"
         else:
             assert (await refused(operator.abort())).reason == "PAST_POINT_OF_NO_RETURN"
             await run.end(output=packed(OUTPUT))
@@ -223,7 +229,8 @@ async def test_failed_runs_park_the_launch_until_an_operator_gives_the_output(on
 
         letter_id = await operator.open_letter("amends_run")
         (letter,) = (await operator.saga()).dead_letters
-        assert (letter.error_reason, letter.last_error) == ("HISTORY_MISMATCH", "no step pay")
+        assert letter.error_reason == "HISTORY_MISMATCH"
+        assert letter.last_error == "no step pay"
         assert "abort the saga" in str(await refused(operator.resolve(letter_id, "DID_NOT_HAPPEN")))
         await operator.resolve(letter_id, "HAPPENED", OUTPUT)
         assert (await operator.wait_for_state("COMMITTED")).output == packed(OUTPUT)

@@ -91,7 +91,9 @@ async def test_a_rental_charges_once_and_releases_every_authorization(processes,
         assert await driven.result(BOUND) == Money(400)
         saga = await driven.get()
 
-    assert (saga.status, saga.unproven, list(saga.dead_letters)) == ("returned", False, [])
+    assert saga.status == "returned"
+    assert not saga.unproven
+    assert list(saga.dead_letters) == []
     assert effects("cancelled") == ["authorize 20", "remind", "void 20"]
     assert effects("driven") == [
         *("authorize 20", "remind", "authorize 300", "hand over"),

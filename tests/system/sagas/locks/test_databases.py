@@ -110,7 +110,8 @@ async def test_a_terminated_holder_keeps_its_locks_until_its_dead_letters_are_se
     await operator.TerminateSaga(pb.TerminateSagaRequest(saga_id="holder", reason="test"))
     await wait_for_a_pass(client)
     (letter,) = (await operator.ListDeadLetters(pb.ListDeadLettersRequest())).dead_letters
-    assert (began, letter.lock_waiter_count) == (["holder"], 1)
+    assert began == ["holder"]
+    assert letter.lock_waiter_count == 1
     await operator.RetryDeadLetter(pb.RetryDeadLetterRequest(dead_letter_id=letter.dead_letter_id, reason="test"))
     assert isinstance(await waiter.wait(), Committed)
 
@@ -157,7 +158,8 @@ async def test_races_between_nodes(postgres_database, room_count):
     ):
         await asyncio.gather(*(call_repeatedly(caller, (first, second)) for caller in range(12)))
         await eventually(lambda: count_lock_rows(postgres_database) == 0, what="the queues are empty")
-    assert (clashes, occupants) == ([], {})
+    assert clashes == []
+    assert occupants == {}
     assert reasons.keys() >= {"COMMITTED", "LOCK_TIMED_OUT"}
 
 
@@ -187,7 +189,8 @@ async def test_a_node_that_freezes_in_a_pass_delays_only_sagas_with_locks(postgr
             waiter = await client.start(locking("refusing", lock_timeout=timedelta(0)), Job("waiter", ["a"]))
             for _ in range(5):
                 assert isinstance(await client.run(plain, Job("plain", [])), Committed)
-            assert (began, (await client.get(waiter.saga_id)).waits_for) == ([], "its locks")
+            assert began == []
+            assert (await client.get(waiter.saga_id)).waits_for == "its locks"
         assert isinstance(await waiter.wait(), Committed)
 
 

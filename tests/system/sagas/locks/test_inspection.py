@@ -283,7 +283,8 @@ async def test_a_purged_saga_shows_no_locks(url):
         await client.run(quick, Job("job", ["a"]), saga_id="old")
         while not (saga := await client.get("old")).purged:
             await pause()
-        assert (list(saga.locks), saga.waits_for) == ([], "")
+        assert list(saga.locks) == []
+        assert saga.waits_for == ""
         assert await queue_of(client, "a") == []
         assert "lock:" not in await cli(client, "saga", "get", "old")
 

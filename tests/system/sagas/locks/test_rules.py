@@ -87,9 +87,11 @@ async def test_a_waiter_names_the_lock_and_its_holder(client, rehearsal):
     await client.start(quick, Job("third", ["b"]), saga_id="third")
     holder, second, third = [await client.get(saga_id) for saga_id in ("holder", "second", "third")]
     assert list(holder.locks) == [saga_pb2.SagaLock(name="account", value="a", holder_saga_id="holder")]
-    assert (holder.lock_time, holder.waits_for) == (holder.create_time, "")
+    assert holder.lock_time == holder.create_time
+    assert holder.waits_for == ""
     assert [lock.holder_saga_id for lock in second.locks] == ["", "holder"]
-    assert (second.waits_for, second.HasField("lock_time")) == ("the lock account 'a', which saga holder has", False)
+    assert second.waits_for == "the lock account 'a', which saga holder has"
+    assert not second.HasField("lock_time")
     assert (
         third.waits_for == "the lock account 'b', which saga second gets first; the chain of waits ends at saga holder"
     )
@@ -101,7 +103,8 @@ async def test_a_zero_timeout_rolls_back_at_once_and_only_behind_another_saga(cl
     before = rehearsal.now
     end = await client.run(refusing, Job("second", ["a"]))
     assert rehearsal.now - before < timedelta(seconds=0.1)
-    assert (end.reason, dict(end.failure.metadata)) == ("LOCK_TIMED_OUT", {"lock": "account", "saga_id": "holder"})
+    assert end.reason == "LOCK_TIMED_OUT"
+    assert dict(end.failure.metadata) == {"lock": "account", "saga_id": "holder"}
     await holder.signal("go", Go())
     await holder.wait()
     for number in range(3):
@@ -117,7 +120,8 @@ async def test_a_timed_out_waiter_names_the_holder_of_that_time(client, rehearsa
     before = rehearsal.now
     await holder.signal("go", Go())
     end = await waiter.wait()
-    assert (end.reason, end.failure.metadata["saga_id"]) == ("LOCK_TIMED_OUT", "second")
+    assert end.reason == "LOCK_TIMED_OUT"
+    assert end.failure.metadata["saga_id"] == "second"
     assert 9.9 * MINUTE < rehearsal.now - before < 10.1 * MINUTE
 
 
@@ -150,7 +154,8 @@ async def test_a_failed_compensation_keeps_the_lock(client, rehearsal):
     waiter = await client.start(quick, Job("waiter", ["a"]))
     await asyncio.sleep(60)
     (letter,) = (await client.get("stuck")).dead_letters
-    assert (began, letter.lock_waiter_count) == (["stuck"], 1)
+    assert began == ["stuck"]
+    assert letter.lock_waiter_count == 1
     await rehearsal.resolve(letter.dead_letter_id, saga_pb2.RESOLUTION_UNDONE_BY_HAND)
     assert isinstance(await waiter.wait(), Committed)
 

@@ -44,7 +44,9 @@ async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:
         keys = {seen.metadata["idempotency-key"] for seen in steps.calls("b/action")}
         assert keys == {f"{operator.saga_id}/b/action"}
         (entry,) = await operator.audit()
-        assert (entry.verb, entry.claimed_actor, entry.reason) == ("RetryDeadLetter", "ada", "it is back")
+        assert entry.verb == "RetryDeadLetter"
+        assert entry.claimed_actor == "ada"
+        assert entry.reason == "it is back"
         assert entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:")
         assert entry.dead_letter_id == letter
         assert await operator.retry_error(letter) == (REFUSED, "DEAD_LETTER_CLOSED")
@@ -56,11 +58,9 @@ async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow
     async with begun(on_each_database(), saga_of("PR"), {"b": [NO]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
-        assert (refusal.code, refusal.reason, refusal.paths) == (
-            grpc.StatusCode.INVALID_ARGUMENT,
-            "RESPONSE_REQUIRED",
-            ("response",),
-        )
+        assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
+        assert refusal.reason == "RESPONSE_REQUIRED"
+        assert refusal.paths == ("response",)
         wrong = resolution(letter, "HAPPENED", FindResponse())
         assert (await refused(operator.stub.ResolveDeadLetter(wrong))).paths == ("response",)
         contradiction = resolution(letter, "DID_NOT_HAPPEN", DoResponse(effect_id="e-1"))
@@ -68,11 +68,9 @@ async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow
         await operator.resolve(letter, "HAPPENED", DoResponse(effect_id="by hand"))
         ended = await operator.wait_for_state("COMMITTED")
         row = intent_of(ended, "b")
-        assert (row.state, row.resolution, row.resolved_by) == (
-            saga_pb2.Intent.STATE_RESOLVED,
-            saga_pb2.RESOLUTION_HAPPENED,
-            "ada",
-        )
+        assert row.state == saga_pb2.Intent.STATE_RESOLVED
+        assert row.resolution == saga_pb2.RESOLUTION_HAPPENED
+        assert row.resolved_by == "ada"
         output = ScenarioOutput()
         assert ended.output.Unpack(output)
         assert output.effect_id == "by hand"
@@ -98,7 +96,8 @@ async def test_a_compensation_that_did_not_happen_is_still_owed(on_each_database
         assert (await operator.saga()).attention_required
         await operator.resolve(letter, "UNDONE_BY_HAND")
         ended = await operator.wait_for_state("COMPENSATED")
-        assert (ended.compensations_owed, ended.attention_required) == (0, False)
+        assert ended.compensations_owed == 0
+        assert not ended.attention_required
         assert intent_of(ended, "a", "compensation").resolved_by == "ada"
 
 
@@ -110,7 +109,8 @@ async def test_an_unknown_action_that_happened_is_compensated(on_each_database: 
         await operator.wait_for_state("COMPENSATION_FAILED")
         assert not steps.calls("b/compensation"), "nothing is undone with an empty id"
         code, reason = await operator.resolve_error(letter, "HAPPENED")
-        assert (code, reason) == (grpc.StatusCode.INVALID_ARGUMENT, "RESPONSE_REQUIRED")
+        assert code == grpc.StatusCode.INVALID_ARGUMENT
+        assert reason == "RESPONSE_REQUIRED"
         await operator.resolve(letter, "HAPPENED", DoResponse(effect_id="e-7"))
         await operator.wait_for_state("COMPENSATED")
         assert [b"e-7" in seen.request for seen in steps.calls("b/compensation")] == [True]
@@ -160,7 +160,8 @@ async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> N
     async with begun(on_sqlite(), saga_of("CP"), {"b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.abort())
-        assert (refusal.code, refusal.reason) == (REFUSED, "PAST_POINT_OF_NO_RETURN")
+        assert refusal.code == REFUSED
+        assert refusal.reason == "PAST_POINT_OF_NO_RETURN"
         assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "RESOLUTION_REFUSED")
         assert not steps.calls("a/compensation")
         await operator.resolve(letter, "DID_NOT_HAPPEN")
@@ -177,7 +178,8 @@ async def test_abort_is_idempotent(on_each_database: Borrow) -> None:
         answers = [await operator.abort(), await operator.abort()]
         assert all(each.abort_requested for each in answers)
         ended = await operator.wait_for_state("COMPENSATED")
-        assert (ended.failure.reason, ended.failure.message) == ("ABORTED", "the customer left")
+        assert ended.failure.reason == "ABORTED"
+        assert ended.failure.message == "the customer left"
         assert state_of(await operator.abort()) == "COMPENSATED"
         assert [entry.verb for entry in await operator.audit()] == ["AbortSaga"]
         assert len(steps.calls("b/action")) == 1, "no attempt after the abort"
@@ -191,7 +193,8 @@ async def test_run_now_skips_backoff(on_sqlite: Borrow) -> None:
         await operator.wait_for_state("COMMITTED")
         assert len(steps.calls("a/action")) == 2
         refusal = await refused(operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id=operator.saga_id)))
-        assert (refusal.code, refusal.reason) == (REFUSED, "SAGA_NOT_RUNNING")
+        assert refusal.code == REFUSED
+        assert refusal.reason == "SAGA_NOT_RUNNING"
 
 
 @pytest.mark.parametrize(
@@ -217,7 +220,8 @@ async def test_lookup_overrides_operator_resolution(
         response = FindResponse(effect_id="by hand") if found == "HAPPENED" else None
         if reason:
             refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, found, response)))
-            assert (refusal.code, refusal.reason) == (REFUSED, reason)
+            assert refusal.code == REFUSED
+            assert refusal.reason == reason
         else:
             await operator.resolve(letter, found, response)
         await operator.wait_for_state(end)
@@ -245,7 +249,8 @@ async def test_refused_resolution_makes_no_lookup(on_sqlite: Borrow) -> None:
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
         code, reason = await operator.resolve_error(letter, "HAPPENED")
-        assert (code, reason) == (grpc.StatusCode.INVALID_ARGUMENT, "RESPONSE_REQUIRED")
+        assert code == grpc.StatusCode.INVALID_ARGUMENT
+        assert reason == "RESPONSE_REQUIRED"
         assert len(steps.calls("b/lookup")) == before
         assert (await operator.saga()).attention_required
         assert not await operator.audit()
@@ -257,13 +262,13 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
         letter = await operator.open_letter("a", "compensation")
         listed = await operator.stub.ListDeadLetters(pb.ListDeadLettersRequest())
         (one,), (group,) = listed.dead_letters, listed.groups
-        assert (one.dead_letter_id, one.definition_name, one.method, one.last_status_code) == (
-            letter,
-            "people-cc",
-            "scenario.v1.StepService/Undo",
-            "FAILED_PRECONDITION",
-        )
-        assert (group.method, group.reason, group.dead_letter_count) == (one.method, one.reason, 1)
+        assert one.dead_letter_id == letter
+        assert one.definition_name == "people-cc"
+        assert one.method == "scenario.v1.StepService/Undo"
+        assert one.last_status_code == "FAILED_PRECONDITION"
+        assert group.method == one.method
+        assert group.reason == one.reason
+        assert group.dead_letter_count == 1
         other = pb.ListDeadLettersRequest(reasons=[saga_pb2.DeadLetter.REASON_TIMED_OUT])
         assert not (await operator.stub.ListDeadLetters(other)).dead_letters
         nodes = (await operator.stub.ListNodes(pb.ListNodesRequest())).nodes
@@ -279,4 +284,6 @@ async def test_not_found_errors_name_the_resource(on_sqlite: Borrow) -> None:
             (operator.abort("nothing"), "SAGA_NOT_FOUND"),
         ):
             refusal = await refused(call)
-            assert (refusal.code, refusal.reason, refusal.resource) == (grpc.StatusCode.NOT_FOUND, reason, "nothing")
+            assert refusal.code == grpc.StatusCode.NOT_FOUND
+            assert refusal.reason == reason
+            assert refusal.resource == "nothing"

@@ -124,7 +124,8 @@ async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
             " `participant_input`). If a static participant's proto only imports this service, run"
             " `amends participant add` again with a --service for each of its own"
         )
-        assert (waiting.state, waiting.intents[0].participant) == (saga_pb2.Saga.STATE_RUNNING, "")
+        assert waiting.state == saga_pb2.Saga.STATE_RUNNING
+        assert waiting.intents[0].participant == ""
         assert isinstance(
             await (await coordinator.client.start(choosing(), ScenarioInput(note="one"))).wait(), Committed
         )

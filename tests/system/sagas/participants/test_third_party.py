@@ -78,8 +78,10 @@ async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
         charge = company.charge("s", "charge1")
     action, lookup = saga.intents
     *silent, repeated = (attempt.status_code for attempt in action.attempts)
-    assert (set(silent), repeated) == ({"DEADLINE_EXCEEDED"}, "ALREADY_EXISTS")
-    assert (lookup.direction, lookup.state) == (saga_pb2.DIRECTION_LOOKUP, saga_pb2.Intent.STATE_SUCCEEDED)
+    assert set(silent) == {"DEADLINE_EXCEEDED"}
+    assert repeated == "ALREADY_EXISTS"
+    assert lookup.direction == saga_pb2.DIRECTION_LOOKUP
+    assert lookup.state == saga_pb2.Intent.STATE_SUCCEEDED
     answered = Charge()
     assert action.response.Unpack(answered)
     assert answered == charge
@@ -100,7 +102,9 @@ async def test_compensation_that_finds_nothing_is_unproven(tmp_path: Path) -> No
     )
     assert undo.state == saga_pb2.Intent.STATE_NOTHING_TO_UNDO
     assert first is not None
-    assert (first.refunded, second, saga.unproven) == (True, None, True)
+    assert first.refunded is True
+    assert second is None
+    assert saga.unproven
 
 
 @pytest.mark.slow
@@ -111,7 +115,8 @@ async def test_later_rejection_refunds_first_charge(tmp_path: Path) -> None:
         assert isinstance(await handle.wait(BOUND), Compensated)
         failure = (await handle.get()).failure
         charge = company.charge("s", "charge1")
-    assert (failure.step, failure.message) == ("charge2", "the card was declined")
+    assert failure.step == "charge2"
+    assert failure.message == "the card was declined"
     assert charge is not None
     assert charge.refunded
 

@@ -162,7 +162,8 @@ async def test_cli_and_console_at_another_node_show_the_line_that_stands_still(p
         stalled = await cli(second, "saga", "list", "--definition", "shipment", "--stalled-for", "1s")
         assert stalled.count("shipment-") == 11
         (queue,) = json.loads(await cli(second, "participant", "queues", "--json"))["queues"]
-        assert (queue["method"], queue["replyRate"]) == ("two.Store/Ship", 0)
+        assert queue["method"] == "two.Store/Ship"
+        assert queue["replyRate"] == 0
         assert int(queue["length"]) <= 10  # some may be on their way to be turned away
         assert "two.Store/Ship" in (await browser.get("/participants")).text
         async with asyncio.timeout(60):

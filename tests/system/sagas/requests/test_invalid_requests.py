@@ -72,7 +72,8 @@ async def test_start_saga_reports_all_violations(served: InProcessCoordinator) -
         labels={"Big": "x", "long": "x" * 257, "nul": "a\0b", **{f"k{n}": "" for n in range(16)}},
     )
     refusal = await refused(served.sagas.StartSaga(request))
-    assert (refusal.code, refusal.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST")
+    assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert refusal.reason == "INVALID_REQUEST"
     assert {path.partition("[")[0] for path in refusal.paths} == {
         "saga_id",
         "definition_name",
@@ -105,7 +106,8 @@ async def test_invalid_start_is_refused(
     served: InProcessCoordinator, fields: dict[str, Any], code: str, reason: str
 ) -> None:
     refusal = await refused(served.sagas.StartSaga(start(**fields)))
-    assert (refusal.code.name, refusal.reason) == (code, reason)
+    assert refusal.code.name == code
+    assert refusal.reason == reason
     assert refusal.paths or refusal.resource
     assert refusal.message.isprintable()
 
@@ -130,7 +132,8 @@ async def test_violations_are_truncated_to_fit_the_trailers(served: InProcessCoo
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await served.sagas.RegisterSagaDefinition(request)
         refusal = refusal_of(caught.value)
-        assert (refusal.code.name, refusal.reason) == ("INVALID_ARGUMENT", "INVALID_DEFINITION")
+        assert refusal.code.name == "INVALID_ARGUMENT"
+        assert refusal.reason == "INVALID_DEFINITION"
         assert len(refusal.paths) > 3
         assert refusal.paths[-1] == "", "the last one says how many more"
         assert on_the_wire(caught.value) < HEADERS_LIMIT_BYTES
@@ -193,7 +196,8 @@ async def test_missing_or_empty_definition_is_refused(served: InProcessCoordinat
 )
 async def test_wait_saga_reports_all_violations(served: InProcessCoordinator, timeout: Duration) -> None:
     both = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="?", wait_timeout=timeout)))
-    assert (both.reason, both.paths) == ("INVALID_REQUEST", ("saga_id", "wait_timeout"))
+    assert both.reason == "INVALID_REQUEST"
+    assert both.paths == ("saga_id", "wait_timeout")
     one = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="x", wait_timeout=timeout)))
     assert one.paths == ("wait_timeout",)
     none = await refused(served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="x", wait_timeout=Duration())))

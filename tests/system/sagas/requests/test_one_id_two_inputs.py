@@ -66,7 +66,8 @@ async def test_participant_refuses_key_with_other_request(tmp_path: Path) -> Non
             copied = await code_of(step_service.Do(DoRequest(name="b", amount=10), metadata=as_step("b"), timeout=10))
             assert isinstance(await handle.wait(), Committed)
             other = await code_of(step_service.Do(DoRequest(name="a", amount=99), metadata=as_step("a"), timeout=10))
-        assert (copied, other) == (grpc.StatusCode.OK, grpc.StatusCode.ABORTED)
+        assert copied == grpc.StatusCode.OK
+        assert other == grpc.StatusCode.ABORTED
         assert [entry.event for entry in system.journal.read()] == [*["begin", "effect", "end"] * 2, "begin", "end"]
 
 

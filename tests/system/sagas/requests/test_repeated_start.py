@@ -86,7 +86,8 @@ async def test_repeated_start_ignores_default_version_and_labels(ledger_url: str
         assert not answer.started
         assert answer.saga.definition_version == first.definition_version != default.definition.version
         assert answer.saga.labels == {"try": "1"}
-        assert (await client.get("good"), len(participant.seen)) == (first, calls)
+        assert await client.get("good") == first
+        assert len(participant.seen) == calls
 
 
 def started_again(saga_id: str, definition: str, message: ScenarioInput) -> pb.StartSagaRequest:
@@ -127,7 +128,9 @@ async def check_results(coordinator: InProcessCoordinator) -> None:
         assert gone.value.end == Committed("good", None, purged=True)
     end = await client.run(BAD, INPUT, saga_id="bad")
     assert isinstance(end, Compensated)
-    assert (end.purged, end.failure.step, end.failure.status_code) == (True, "no", "FAILED_PRECONDITION")
+    assert end.purged is True
+    assert end.failure.step == "no"
+    assert end.failure.status_code == "FAILED_PRECONDITION"
     assert end.failure.message == ""
     for saga, message, saga_id in ((GOOD, OTHER, "good"), (BAD, OTHER, "bad"), (GOOD, INPUT, "bad")):
         with pytest.raises(SagaIdInUseError):
@@ -153,7 +156,8 @@ async def check_other_input_type(coordinator: InProcessCoordinator) -> None:
     newest = pb.RegisterSagaDefinitionRequest(definition=errand(name=GOOD.name))
     await coordinator.sagas.RegisterSagaDefinition(newest)
     answer = await coordinator.sagas.StartSaga(started_again("good", GOOD.name, INPUT))
-    assert (answer.started, answer.saga.purged) == (False, True)
+    assert answer.started is False
+    assert answer.saga.purged is True
     refusal = await refused(coordinator.sagas.StartSaga(started_again("good", GOOD.name, OTHER)))
     assert refusal.reason == "SAGA_ID_IN_USE"
 

@@ -118,6 +118,7 @@ async def test_each_wanted_order_is_paid_once_after_an_outage(node, tmp_path):
 
     paid = sorted(saga_id.partition("~")[0] for saga_id in provider.charged)
     assert paid == sorted({*TIMED_OUT, *UNPROVEN} - {*CANCELLED})
-    assert (again.input, again.metadata) == (original.input, {"x-tenant": SECRET})
+    assert again.input == original.input
+    assert again.metadata == {"x-tenant": SECRET}
     assert await node.stop() == 0
     assert not any(SECRET.encode() in path.read_bytes() for path in tmp_path.glob("ledger.db*"))

@@ -45,7 +45,8 @@ class Operator:
     async def refusal(self, saga_id):
         """Return the message with which a rerun and its dry run are refused, and check that neither is recorded."""
         refusal = await refused(self.rerun(saga_id))
-        assert (refusal.code, refusal.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "RERUN_REFUSED")
+        assert refusal.code == grpc.StatusCode.FAILED_PRECONDITION
+        assert refusal.reason == "RERUN_REFUSED"
         assert await refused(self.rerun(saga_id, validate_only=True)) == refusal
         assert not await self.entries(saga_id)
         return refusal.message
@@ -103,15 +104,19 @@ async def test_concurrent_requests_start_one_saga_and_leave_the_original_unchang
     assert provider.charged == ["o-1~re-run"]
 
     rerun = await client.get("o-1~re-run")
-    assert (rerun.input, rerun.labels, rerun.metadata) == (before.input, {"shop": "oslo"}, {"x-tenant": "acme"})
-    assert (rerun.original_saga_id, rerun.parent_saga_id) == ("o-1", "")
+    assert rerun.input == before.input
+    assert rerun.labels == {"shop": "oslo"}
+    assert rerun.metadata == {"x-tenant": "acme"}
+    assert rerun.original_saga_id == "o-1"
+    assert rerun.parent_saga_id == ""
     after = await client.get("o-1")
     assert after.rerun_saga_id == "o-1~re-run"
     after.ClearField("rerun_saga_id")
     assert after == before
 
     entries = await operator.entries("o-1")
-    assert (entries[0].claimed_actor, entries[0].reason) == ("ada", "it is back")
+    assert entries[0].claimed_actor == "ada"
+    assert entries[0].reason == "it is back"
     details = {"rerun_saga_id": "o-1~re-run", "definition_version": before.definition_version}
     assert [json.loads(entry.details_json) for entry in entries] == [details]
     assert not (await operator.rerun("o-1")).started
@@ -143,7 +148,8 @@ async def test_a_rerun_of_a_rerun_with_the_longest_id(client, operator):
     third = (await operator.rerun(second)).rerun_saga_id
     assert isinstance(await outcome(client, third), Committed)
     middle = await client.get(second)
-    assert (middle.original_saga_id, middle.rerun_saga_id) == (first, third)
+    assert middle.original_saga_id == first
+    assert middle.rerun_saga_id == third
     assert len(second) == len(third) == 128
 
 

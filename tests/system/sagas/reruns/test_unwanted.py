@@ -46,7 +46,8 @@ async def test_an_abort_reaches_the_latest_rerun(client, cli):
     assert "its rerun o~re-run" in await cli("abort", "o", "--reason", "cancelled")
     provider.paused.clear()
     end = await client.handle(ORDER, "o~re-run~re-run").wait()
-    assert (end.reason, end.failure.message) == ("ABORTED", "cancelled")
+    assert end.reason == "ABORTED"
+    assert end.failure.message == "cancelled"
     assert provider.charged == []
 
 

@@ -91,7 +91,8 @@ async def test_pivot_is_not_retried_with_expired_key(timeline_ledger: str, tmp_p
         await system.operator.resolve(letter, "HAPPENED")
         saga = await system.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
         system.verify(saga)
-        assert (len(system.journal.begun("p")), system.participant.ever("p")) == (called, 1)
+        assert len(system.journal.begun("p")) == called
+        assert system.participant.ever("p") == 1
 
 
 @pytest.mark.slow
@@ -108,4 +109,5 @@ async def test_retry_with_expired_key_uses_lookup(timeline_ledger: str, tmp_path
         await system.operator.retry(await system.operator.open_letter("p"))
         saga = await system.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
         system.verify(saga)
-        assert (len(system.journal.begun("p")), system.participant.ever("p")) == (called, 1)
+        assert len(system.journal.begun("p")) == called
+        assert system.participant.ever("p") == 1

@@ -239,5 +239,6 @@ async def test_response_that_grpc_drops_is_not_taken_for_overload(tmp_path, opti
         found = await ends(coordinator, sagas)
 
     for saga in found.values():
-        assert (saga.failure.reason, saga.intents[0].attempt_count) == ("RESPONSE_TOO_LARGE", 1)
+        assert saga.failure.reason == "RESPONSE_TOO_LARGE"
+        assert saga.intents[0].attempt_count == 1
     assert remedy in found["huge"].failure.message

@@ -37,7 +37,8 @@ async def test_rejected_step_is_retried_then_parked(new_system: NewSystem, refus
         assert [each.reason for each in saga.dead_letters] == [saga_pb2.DeadLetter.REASON_REFUSED]
         assert len(system.journal.begun("r")) == 3
         assert not system.journal.effects("compensation")
-        assert (system.participant.effects("a"), system.participant.effects("p")) == (1, 1)
+        assert system.participant.effects("a") == 1
+        assert system.participant.effects("p") == 1
 
 
 @pytest.mark.parametrize("promise", [GUARDED, KEYED], ids=["barrier", "key"])

@@ -52,7 +52,8 @@ async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     assert {name: told[name] for name in expected} == expected
     for code in PROVES_NOTHING:
         state, outcome, calls = told[code.name.lower()]
-        assert (state, outcome) == (unknown, {"UNKNOWN"}), code
+        assert state == unknown, code
+        assert outcome == {"UNKNOWN"}, code
         assert calls > 1, f"{code} was not repeated"
     assert {saga.failure.message for saga in found.values()} == {NO_SHOWN}
     assert all(saga.unproven == (short(saga) == unknown) for saga in found.values())

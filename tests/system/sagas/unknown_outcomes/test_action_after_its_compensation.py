@@ -44,7 +44,9 @@ async def test_delayed_action_is_rejected(database: BarrierDatabase, tmp_path: P
     async with barred(database, tmp_path) as system:
         system.network.does("b/action", Fate.HELD)
         saga = await system.wait_at_rest(held_back())
-        assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
+        assert not saga.attention_required
         assert set(await system.network.deliver("b/action")) == {REFUSED}
         assert system.ran == ["a/action", "a/compensation"]
         assert database.effects() == []
@@ -57,7 +59,9 @@ async def test_sealed_lookup_settles_the_step(database: BarrierDatabase, tmp_pat
     async with barred(database, tmp_path) as system:
         system.network.does("b/action", Fate.HELD)
         saga = await system.wait_at_rest(held_back(pivot=pivot, findable=True))
-        assert (saga.state, saga.unproven, saga.attention_required) == (COMPENSATED, False, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
+        assert not saga.attention_required
         assert [row.direction for row in saga.intents if row.step == "b"] == [
             saga_pb2.DIRECTION_ACTION,
             saga_pb2.DIRECTION_LOOKUP,

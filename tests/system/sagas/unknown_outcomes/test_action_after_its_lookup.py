@@ -57,7 +57,8 @@ async def test_an_unsealed_not_found_proves_nothing(new_system: NewSystem) -> No
         assert [entry.step for entry in system.journal.begun("b", "lookup")] == ["b"]
         assert len(system.journal.begun("b", "compensation")) == 1
         assert set(await system.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
-        assert (system.participant.ever("b"), system.participant.effects("a")) == (0, 0)
+        assert system.participant.ever("b") == 0
+        assert system.participant.effects("a") == 0
 
 
 async def test_sealed_not_found_rejects_late_request(new_system: NewSystem) -> None:
@@ -66,7 +67,8 @@ async def test_sealed_not_found_rejects_late_request(new_system: NewSystem) -> N
         system.network.does("b/action", Fate.LATE)
         await system.start(undoable_late(GUARDED))
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.unproven) == (COMPENSATED, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
         assert not system.journal.begun("b", "compensation")
         assert set(await system.network.deliver("b/action")) == {Code.FAILED_PRECONDITION}
         assert system.participant.ever("b") == 0
@@ -78,7 +80,8 @@ async def test_without_a_barrier_the_end_is_unproven(new_system: NewSystem) -> N
         system.network.does("b/action", Fate.LATE)
         await system.start(undoable_late(KEYED))
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.unproven) == (COMPENSATED, True)
+        assert saga.state == COMPENSATED
+        assert saga.unproven
         assert Code.OK in await system.network.deliver("b/action")
         assert system.participant.effects("b") == 1
         system.verify(await system.get())
@@ -96,7 +99,8 @@ async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(new_system: N
         assert saga.attention_required
         assert Code.OK in await system.network.deliver("p/action")
         system.verify(await system.get())
-        assert (system.participant.effects("a"), system.participant.effects("p")) == (1, 1)
+        assert system.participant.effects("a") == 1
+        assert system.participant.effects("p") == 1
 
 
 async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(new_system: NewSystem) -> None:
@@ -105,9 +109,12 @@ async def test_a_sealed_not_found_proves_that_the_pivot_never_will_happen(new_sy
         system.network.does("p/action", Fate.LATE)
         await system.start(pivot_late(GUARDED))
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.unproven, saga.point_of_no_return_passed) == (COMPENSATED, False, False)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
+        assert not saga.point_of_no_return_passed
         assert set(await system.network.deliver("p/action")) == {Code.FAILED_PRECONDITION}
-        assert (system.participant.ever("p"), system.participant.effects("a")) == (0, 0)
+        assert system.participant.ever("p") == 0
+        assert system.participant.effects("a") == 0
 
 
 async def test_compensation_waits_for_running_duplicate(new_system: NewSystem) -> None:
@@ -120,5 +127,7 @@ async def test_compensation_waits_for_running_duplicate(new_system: NewSystem) -
         await eventually(lambda: len(system.journal.begun("b", "compensation")) > 1, what="it is asked again")
         works.set()
         saga = await system.wait_at_rest()
-        assert (saga.state, saga.unproven) == (COMPENSATED, False)
-        assert (system.participant.ever("b"), system.participant.effects("b")) == (1, 0)
+        assert saga.state == COMPENSATED
+        assert not saga.unproven
+        assert system.participant.ever("b") == 1
+        assert system.participant.effects("b") == 0

@@ -134,7 +134,8 @@ async def test_a_node_reports_the_failures_that_another_has_written(tmp_path, po
             await owner.client.start(trip, Bill("ann"), saga_id=saga_id)
             await operator.once(lambda saga: saga.function_error, saga_id)
         (queue,) = (await operator.stub.GetQueueStatistics(pb.GetQueueStatisticsRequest())).queues
-        assert (queue.definition_name, queue.length) == ("trip", 2)
+        assert queue.definition_name == "trip"
+        assert queue.length == 2
 
 
 @pytest.mark.exhaustive
@@ -198,4 +199,5 @@ async def test_a_bulk_retry_counts_its_own_command_whose_reply_was_late(node, op
         progress = await run.apply()
     finally:
         await api.close()
-    assert (progress.applied, progress.skipped) == (2, 1)
+    assert progress.applied == 2
+    assert progress.skipped == 1

@@ -228,7 +228,8 @@ async def test_an_id_from_before_a_termination_can_be_resolved_but_not_retried(n
     letter = await parked_past_its_pivot(node, operator, "s")
     await cli("saga terminate s --reason cancelled")
     earlier, current = (await operator.saga()).dead_letters
-    assert (current.last_error, current.error_reason) == (earlier.last_error, "FUNCTION_RAISED")
+    assert current.last_error == earlier.last_error
+    assert current.error_reason == "FUNCTION_RAISED"
 
     assert "already closed" in await cli(f"deadletter retry {letter} --reason x", 1)
     await cli(f"""deadletter resolve {letter} happened --reason x --response '{{"payment": "cash"}}'""")

@@ -286,7 +286,8 @@ async def test_a_terminated_compensation_can_be_repaired(node, operator, cli, br
     await node.client.start(returned, Job(), saga_id="s")
     await operator.once(lambda saga: row_count(saga, "deposit") == 2)
     saga = await operator.terminate()
-    assert (state_of(saga), {letter.step for letter in saga.dead_letters}) == ("RUNNING", {"amends_run", "deposit"})
+    assert state_of(saga) == "RUNNING"
+    assert {letter.step for letter in saga.dead_letters} == {"amends_run", "deposit"}
 
     errors.clear()
     await cli(f"deadletter {repair} --saga s --step deposit --reason x")
@@ -343,4 +344,5 @@ async def test_an_uncaught_outage_is_rerun_as_given_up_with_other_uuids(node, op
     await cli("saga rerun --given-up --reason x --yes")
     await operator.wait_for_state("COMMITTED", "outage~re-run")
     *tickets, booking = (effect for effect in effects if not effect.startswith("undo"))
-    assert (len(set(tickets)), booking) == (3, "outage")
+    assert len(set(tickets)) == 3
+    assert booking == "outage"
