@@ -52,5 +52,6 @@ def test_clock_slews_back_and_steps_forward(monkeypatch):
         (6990, 2000, 6990),  # caught up
         (9000, 2000, 9000),  # set forward
     ]:
-        machine.wall_s, machine.elapsed_s = wall_s, elapsed_s
+        machine.wall_s = wall_s
+        machine.elapsed_s = elapsed_s
         assert clock.now() / 1e6 == pytest.approx(expected_s)

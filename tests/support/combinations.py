@@ -15,7 +15,8 @@ def combinations(every: Sequence[str], *, short: Sequence[str]) -> list:
 
 def covering(cases: Sequence[T], features: Callable[[T], Iterable[Hashable]]) -> list[T]:
     """Return a few cases that together have every feature. The same cases always give the same result."""
-    unseen, chosen = [set(features(case)) for case in cases], []
+    unseen = [set(features(case)) for case in cases]
+    chosen = []
     while any(unseen):
         best = max(range(len(cases)), key=lambda position: len(unseen[position]))
         chosen.append(cases[best])
@@ -31,7 +32,8 @@ def spread(cases: Sequence[T], count: int) -> Sequence[T]:
 
 def parameter_values(item: pytest.Function) -> list[Hashable]:
     """Identify the row that a test case takes from each `parametrize` mark and parametrized fixture."""
-    left, rows = dict(item.callspec.params), []
+    left = dict(item.callspec.params)
+    rows = []
     for mark in item.iter_markers("parametrize"):
         names = mark.args[0].replace(",", " ").split() if isinstance(mark.args[0], str) else mark.args[0]
         rows.append(tuple((name, id(left.pop(name))) for name in names))

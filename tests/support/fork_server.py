@@ -78,7 +78,8 @@ class _Lines:
 
     def __init__(self, descriptor: int) -> None:
         os.set_blocking(descriptor, False)
-        self._descriptor, self._buffer = descriptor, b""
+        self._descriptor = descriptor
+        self._buffer = b""
 
     def __del__(self, close=os.close) -> None:
         close(self._descriptor)
@@ -102,7 +103,8 @@ class _Lines:
 async def fork(module: str, *arguments: str, environment: dict[str, str], stderr: int) -> ForkedProcess:
     """Run `python -m module` with its standard output in a pipe. Importing the module must start no thread."""
     fixed = frozenset(item for item in environment.items() if item[0].startswith(READ_AT_IMPORT))
-    (output, output_end), (reports, reports_end) = os.pipe(), os.pipe()
+    output, output_end = os.pipe()
+    reports, reports_end = os.pipe()
     process = ForkedProcess(output, reports)
 
     try:

@@ -15,7 +15,8 @@ class Forwarder(socketserver.ThreadingTCPServer):
 
     def __init__(self, target):
         super().__init__(("127.0.0.1", 0), None)
-        self.target, self.port = target, self.server_address[1]
+        self.target = target
+        self.port = self.server_address[1]
 
     def finish_request(self, request, client_address):
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.target)) as upstream:

@@ -29,7 +29,8 @@ class NatsServer:
     """Starts a server that stores its streams in the empty `folder`."""
 
     def __init__(self, binary: Path, folder: Path) -> None:
-        self._binary, self._folder = binary, folder
+        self._binary = binary
+        self._folder = folder
         self._process: subprocess.Popen[bytes] | None = None
         self._port = -1  # any
         self.start()

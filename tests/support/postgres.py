@@ -237,7 +237,8 @@ class PostgresServer:
         return True
 
     def _end(self, how: signal.Signals) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
 

@@ -50,7 +50,8 @@ def release_tree(commit: str) -> Path:
 
     TREES.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=TREES) as folder:
-        archive, unpacked = Path(folder) / "release.zip", Path(folder) / "tree"
+        archive = Path(folder) / "release.zip"
+        unpacked = Path(folder) / "tree"
         if subprocess.run(["git", "archive", "-o", archive, commit], cwd=CHECKOUT, check=False).returncode:
             stop(f"commit {commit} is not in this checkout's history; run `git fetch --unshallow`")
         shutil.unpack_archive(archive, unpacked)

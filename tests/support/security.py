@@ -19,7 +19,9 @@ from vault.v1.vault_pb2 import ForgetResponse, ImportResponse, StoreRequest, Sto
 from vault.v1.vault_pb2_grpc import VaultServiceServicer
 
 SERVICE = "vault.v1.VaultService"
-CARD, RECEIPT, LITERAL = "canary-card", "canary-receipt", "canary-literal"
+CARD = "canary-card"
+RECEIPT = "canary-receipt"
+LITERAL = "canary-literal"
 INPUT = StoreRequest(owner="owner-1", card=CARD)
 ISSUER = "https://issuer.test"
 
@@ -64,7 +66,8 @@ class Issuer:
     """An identity provider with one key."""
 
     def __init__(self, kid="k1"):
-        self.key, self.kid = ec.generate_private_key(ec.SECP256R1()), kid
+        self.key = ec.generate_private_key(ec.SECP256R1())
+        self.kid = kid
         public = jwt.algorithms.ECAlgorithm.to_jwk(self.key.public_key(), as_dict=True)
         self.jwks = json.dumps({"keys": [public | {"kid": kid}]})
 
@@ -85,7 +88,9 @@ class Site:
     """The credential files of one deployment. A certificate NAME is valid for NAME.test and 127.0.0.1."""
 
     def __init__(self, folder):
-        self.folder, self.address, self.issuer = folder, "", Issuer()
+        self.folder = folder
+        self.address = ""
+        self.issuer = Issuer()
         self.auth_file = folder / "auth.toml"
         self.auth_file.write_text(OTHER_PRINCIPALS)
         self.tokens = {name: create_token(self.auth_file, name=name, **each) for name, each in PRINCIPALS.items()}
@@ -133,7 +138,8 @@ class Site:
 
     @asynccontextmanager
     async def coordinator(self, **changes):
-        ready, stopping = [], asyncio.Event()
+        ready = []
+        stopping = asyncio.Event()
         task = asyncio.create_task(serve(Settings(**self.settings | changes), ready=ready.append, stopping=stopping))
         try:
             await eventually(lambda: ready or task.done(), what="the coordinator listens", bound_s=60)

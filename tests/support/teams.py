@@ -22,8 +22,10 @@ from amends_coordinator.auth.principals import create_token
 from amends_coordinator.definitions.protobuf.schema import Schema
 from tests.support.definitions.protos import compile_protos
 
-CARD, PIN = "canary-card", "canary-pin"
-PAY, STORE = "b.v1.Pay", "a.v1.Store"
+CARD = "canary-card"
+PIN = "canary-pin"
+PAY = "b.v1.Pay"
+STORE = "a.v1.Store"
 PLAINTEXT = dict.fromkeys(("tls_cert_file", "tls_key_file", "tls_client_ca_file", "participant_ca_file"), "")
 
 BOTH_ROLES = ["initiator", "participant"]
@@ -118,7 +120,10 @@ class Echo(grpc.GenericRpcHandler):
     """Returns each request, rejects shipping to "nowhere", and keeps calls for "crowd" until `released` is set."""
 
     def __init__(self):
-        self.calls, self.address, self.waiting, self.released = [], "", 0, asyncio.Event()
+        self.calls = []
+        self.address = ""
+        self.waiting = 0
+        self.released = asyncio.Event()
 
     def service(self, handler_call_details):
         async def handle(request, context):
@@ -137,8 +142,10 @@ class Caller:
     """The API with one principal's token."""
 
     def __init__(self, channel):
-        self.channel, self.sagas = channel, SagaServiceStub(channel)
-        self.registry, self.operator = RegistryServiceStub(channel), OperatorServiceStub(channel)
+        self.channel = channel
+        self.sagas = SagaServiceStub(channel)
+        self.registry = RegistryServiceStub(channel)
+        self.operator = OperatorServiceStub(channel)
 
     async def announce(self, name, service, files, server, instance_id="i1"):
         instance = {"instance_id": instance_id, "address": server.address}
@@ -170,7 +177,9 @@ class Teams:
     """A running coordinator, a caller for each principal, and a server for each team."""
 
     def __init__(self):
-        self.callers, self.a_server, self.b_server = {}, Echo(), Echo()
+        self.callers = {}
+        self.a_server = Echo()
+        self.b_server = Echo()
 
     def __getitem__(self, principal):
         return self.callers[principal]

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 @contextmanager
 def counting_lines():
     """Count the lines of the coordinator that this thread executes in the block."""
-    lines, previous = SimpleNamespace(count=0), sys.gettrace()
+    lines = SimpleNamespace(count=0)
+    previous = sys.gettrace()
 
     def on_line(*_):
         lines.count += 1

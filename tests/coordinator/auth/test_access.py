@@ -43,7 +43,9 @@ async def assert_denied(call, text):
 
 async def batched_starts(channel, names):
     """Send one frame of starts and return their statuses in order."""
-    stream, frame, ends = StartServiceStub(channel).OpenStarts(), OpenStartsRequest(), {}
+    stream = StartServiceStub(channel).OpenStarts()
+    frame = OpenStartsRequest()
+    ends = {}
     for number, name in enumerate(names):
         request = pb.StartSagaRequest(definition_name=name)
         request.input.Pack(INPUT)
@@ -62,7 +64,8 @@ async def test_initiator_cannot_reach_another_service(secured):
     annotated.definition.steps[0].ClearField("compensation")
     explicit.definition.steps[0].action.method = WIPE
     async with secured.channel("shop") as channel:
-        sagas, files = SagaServiceStub(channel), annotated.definition.descriptors
+        sagas = SagaServiceStub(channel)
+        files = annotated.definition.descriptors
         await assert_denied(sagas.RegisterSagaDefinition(annotated), "AdminService")
         await assert_denied(sagas.RegisterSagaDefinition(explicit), "AdminService")
         opened = await sagas.OpenSaga(pb.OpenSagaRequest(saga_id="c1", name="store", idle_timeout={"seconds": 60}))
@@ -162,7 +165,8 @@ async def drain(stream):
 
 
 async def test_watch_continues_with_a_rotated_token_and_ends_on_revocation(secured):
-    sent, names = [], ["shop"]
+    sent = []
+    names = ["shop"]
 
     def token():
         sent.append(names[-1])

@@ -69,7 +69,8 @@ def test_every_method_is_classified():
 
 async def test_every_change_records_its_principal(site):
     async with two_teams(site) as teams:
-        b, operator = teams["b"], teams["operator"].operator
+        b = teams["b"]
+        operator = teams["operator"].operator
         for _ in range(2):  # A renewal and a repeated registration change nothing.
             await teams.announce_b()
             first = await b.register(b_definition())
@@ -125,7 +126,8 @@ async def settle_dead_letters(teams):
 
 async def test_every_disclosure_records_its_principal(site):
     async with two_teams(site) as teams:
-        b, operator = teams["b"], teams["operator"]
+        b = teams["b"]
+        operator = teams["operator"]
         await b.register(waiting_definition("b-wait"))
         fields = {"definition_name": "b-wait", "input": EMPTY, "wait_timeout": {}, "idle_timeout": {"seconds": 60}}
         for name in sorted(RESULTS):

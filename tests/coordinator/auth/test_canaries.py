@@ -129,7 +129,8 @@ async def exercise(site, bad_tokens):
 @pytest.mark.slow
 async def test_no_secret_reaches_a_log_span_metric_or_error(site, tmp_path, caplog):
     caplog.set_level(logging.DEBUG)
-    port, log = free_port(), tmp_path / "coordinator.log"
+    port = free_port()
+    log = tmp_path / "coordinator.log"
     site.address = f"127.0.0.1:{port}"
     bad_tokens = ["amends_canary-token", site.issuer.sign(aud="canary-audience"), site.tokens["expired"]]
     async with receiver() as sink:

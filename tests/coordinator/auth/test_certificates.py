@@ -24,12 +24,14 @@ from tests.support.waiting import eventually, pause
 
 pytestmark = [pytest.mark.security, pytest.mark.slow]
 
-PEM, PKCS8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+PEM = serialization.Encoding.PEM
+PKCS8 = serialization.PrivateFormat.PKCS8
 
 
 def issue(site, key=None, *, days=(-1, 1), password=None, usage=None):
     """Return a certificate for 127.0.0.1 and the coordinator's name, and its key."""
-    key, now = key or ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = key or ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     model = x509.load_pem_x509_certificate(
         (site.authority.issue_cert("coordinator.test", "127.0.0.1")).cert_chain_pems[0].bytes()
     )
@@ -45,7 +47,8 @@ def issue(site, key=None, *, days=(-1, 1), password=None, usage=None):
 
 def unusable_files(site):
     """Yield the reason and the content of each unusable CA bundle, certificate and key."""
-    ca, (chain, key) = site.authority.cert_pem.bytes(), issue(site)
+    ca = site.authority.cert_pem.bytes()
+    chain, key = issue(site)
     yield "certificate expired at", ca, *issue(site, days=(-2, -1))
     yield "certificate is not valid until", ca, *issue(site, days=(1, 2))
     yield "cannot use Ed25519", ca, *issue(site, ed25519.Ed25519PrivateKey.generate())
@@ -70,7 +73,8 @@ def write(site, name, ca, chain, key):
 def test_unusable_files_stop_startup_and_never_replace_working_ones(site, caplog, monkeypatch):
     monkeypatch.setattr("amends_coordinator.calls.tls.CACHE_TTL_S", 0)
     tls = TlsOptions(ca_file="ca.pem", client_certificate_file="coordinator.pem", client_key_file="coordinator.key")
-    credentials, secrets = site.credentials(certificate="coordinator"), Secrets(str(site.folder))
+    credentials = site.credentials(certificate="coordinator")
+    secrets = Secrets(str(site.folder))
     loaders = (lambda: credentials.tls_material(local=True), lambda: secrets.tls_files(tls))
     working = [load() for load in loaders]
     for reason, *files in unusable_files(site):
@@ -105,7 +109,8 @@ async def test_every_hop_survives_unusable_renewals_and_takes_usable_ones(site):
 
 
 def test_renewal_takes_effect_when_it_becomes_valid(site, monkeypatch):
-    credentials, (chain, key) = site.credentials(), issue(site, days=(1, 20_000))
+    credentials = site.credentials()
+    chain, key = issue(site, days=(1, 20_000))
     write(site, "client", site.authority.cert_pem.bytes(), chain, key)
     assert credentials.tls_material(local=True).chain != chain
     expected = x509.load_pem_x509_certificate(chain)
@@ -139,7 +144,8 @@ async def faulty_server(site, fault):
         "certificate is not valid for": lambda: site.authority.issue_cert("other.test"),
         "has expired": lambda: site.authority.issue_cert("127.0.0.1", not_after=datetime(2020, 1, 1)),  # noqa: DTZ001 - trustme takes naive times
     }.get(fault, lambda: site.authority.issue_cert("127.0.0.1"))()
-    pair, server = (issued.private_key_pem.bytes(), issued.cert_chain_pems[0].bytes()), grpc.aio.server()
+    pair = (issued.private_key_pem.bytes(), issued.cert_chain_pems[0].bytes())
+    server = grpc.aio.server()
     clients = trustme.CA().cert_pem.bytes() if fault == "client certificate" else None
     if fault == "answered in plaintext":
         port = server.add_insecure_port("127.0.0.1:0")
@@ -193,8 +199,10 @@ async def test_renewal_without_client_authentication_does_not_replace_a_client_c
     monkeypatch.setattr("amends_coordinator.calls.tls.CACHE_TTL_S", 0)
     tls = TlsOptions(ca_file="ca.pem", client_certificate_file="client.pem", client_key_file="client.key")
     write(site, "client", site.authority.cert_pem.bytes(), *issue(site))
-    credentials, secrets = site.credentials("shop"), Secrets(str(site.folder))
-    working, renewal = secrets.tls_files(tls), issue(site, days=(-1, 3), usage=x509.ExtendedKeyUsageOID.SERVER_AUTH)
+    credentials = site.credentials("shop")
+    secrets = Secrets(str(site.folder))
+    working = secrets.tls_files(tls)
+    renewal = issue(site, days=(-1, 3), usage=x509.ExtendedKeyUsageOID.SERVER_AUTH)
     async with site.coordinator(), site.participant():
         for name in ("coordinator", "vault", "client"):
             write(site, name, site.authority.cert_pem.bytes(), *renewal)

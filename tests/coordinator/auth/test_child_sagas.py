@@ -138,7 +138,8 @@ async def test_on_dead_letter_needs_its_calls_grant_and_is_read_with_its_saga(te
     await teams["a"].register(written)
     await teams["a"].start("a-late", Any(type_url="/a.v1.Item"), saga_id="late")
     await eventually(lambda: len(teams.a_server.calls) == 2, what="the handler is called")
-    name, request = "dead-letter::a-late", pb.GetSagaRequest(saga_id="late~dead-letter-1")
+    name = "dead-letter::a-late"
+    request = pb.GetSagaRequest(saga_id="late~dead-letter-1")
     assert (await teams["a"].sagas.GetSaga(request)).saga.parent_saga_id == "late"
     assert len((await teams["a"].sagas.ListSagas(pb.ListSagasRequest(definition_name=name))).sagas) == 1
     assert "PERMISSION_DENIED" in await refusal(teams["b"].sagas.GetSaga(request))

@@ -67,7 +67,8 @@ async def snapshot(site):
 async def test_every_method_refuses_missing_bad_expired_and_weak_credentials(secured):
     async with secured.participant(), secured.client("shop") as client:
         await client.run(store, INPUT, saga_id="s1")
-    before, sign = await snapshot(secured), secured.issuer.sign
+    before = await snapshot(secured)
+    sign = secured.issuer.sign
     async with secured.channel() as channel:
         served = {
             name: data for name, data in requests().items() if await code_of(channel, name, data) != "UNIMPLEMENTED"

@@ -85,7 +85,9 @@ class Provider(BaseHTTPRequestHandler):
 def provider(site, monkeypatch):
     monkeypatch.setattr(jwts, "MIN_REFRESH_S", 0.02)
     with ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
-        server.reply, server.released, server.fetch_count = (200, site.issuer.jwks), threading.Event(), 0
+        server.reply = (200, site.issuer.jwks)
+        server.released = threading.Event()
+        server.fetch_count = 0
         site.settings["jwks"] = f"http://127.0.0.1:{server.server_port}/jwks.json"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
@@ -106,7 +108,8 @@ OUTAGES = {
 
 @pytest.mark.parametrize("outage", OUTAGES)
 async def test_unknown_key_is_unavailable_only_during_an_outage(site, provider, monkeypatch, outage):
-    verify, successor = verifier(site.settings["jwks"]).verify, Issuer("k2")
+    verify = verifier(site.settings["jwks"]).verify
+    successor = Issuer("k2")
     await verify(site.issuer.sign())
     with monkeypatch.context() as patch:
         patch.setattr(jwts, "KEY_WAIT_S", 0.2)
@@ -127,7 +130,8 @@ async def test_unknown_key_is_unavailable_only_during_an_outage(site, provider, 
 
 
 async def test_key_published_just_after_a_fetch_is_accepted_and_fetches_are_shared(site, provider, monkeypatch):
-    verify, successor = verifier(site.settings["jwks"]).verify, Issuer("k2")
+    verify = verifier(site.settings["jwks"]).verify
+    successor = Issuer("k2")
     await verify(site.issuer.sign())
     provider.reply = (200, successor.jwks)
     await asyncio.gather(*(verify(successor.sign(sub=str(number))) for number in range(20)))

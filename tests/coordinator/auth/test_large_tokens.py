@@ -40,7 +40,8 @@ async def test_jwt_with_many_groups_works_on_every_path(secured, count):
 
 
 async def test_token_above_the_limit_is_refused_with_its_size(secured):
-    token, message = "t" * (TOKEN_LIMIT_BYTES + 1), "has 65537 bytes; the limit is 65536"
+    token = "t" * (TOKEN_LIMIT_BYTES + 1)
+    message = "has 65537 bytes; the limit is 65536"
     with pytest.raises(CredentialsError, match=message):
         Credentials(token=token)
     with pytest.raises(CredentialsError, match=message):

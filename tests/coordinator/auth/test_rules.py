@@ -80,7 +80,8 @@ class Card:
 
 
 def test_dataclass_field_without_repr_is_redacted():
-    message, files = to_message(Card, Card("kept", "secret")), FileDescriptorSet()
+    message = to_message(Card, Card("kept", "secret"))
+    files = FileDescriptorSet()
     message.DESCRIPTOR.file.CopyToProto(files.file.add())
     message.ParseFromString(redacted(message.DESCRIPTOR.full_name, message.SerializeToString(), Schema(files)))
     assert from_message(Card, message) == Card("kept", MASK)
@@ -92,7 +93,8 @@ def test_redaction_drops_what_it_cannot_inspect():
     for _ in range(1_000):
         deep.extra.Pack(deep)
     foreign = StoreRequest(extra={"type_url": "/other.Type", "value": b"secret"})
-    unknown_field, corrupt = b"\x7a\x06secret", b"\x12\x06secret\xff"
+    unknown_field = b"\x7a\x06secret"
+    corrupt = b"\x12\x06secret\xff"
     for data in (deep.SerializeToString(), foreign.SerializeToString(), unknown_field, corrupt):
         assert b"secret" not in mask(data)
 
@@ -109,7 +111,8 @@ def test_redaction_drops_what_it_cannot_inspect():
     ],
 )
 def test_invalid_auth_file_is_explained_and_left_unchanged(tmp_path, text, message):
-    file, content = tmp_path / "auth.toml", f'[[principal]]\nname = "a"\n{text}'
+    file = tmp_path / "auth.toml"
+    content = f'[[principal]]\nname = "a"\n{text}'
     file.write_text(content)
     with pytest.raises(CredentialsError, match=message) as error:
         create_token(file, name="b", roles=["viewer"])

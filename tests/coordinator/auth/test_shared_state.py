@@ -51,7 +51,8 @@ def both_teams():
 
 @pytest.mark.parametrize("edit", EDITS)
 def test_copy_at_another_participant_changes_no_definition(edit):
-    a, b = source("a", a_files(edit), STORE), source("b", b_files(), PAY)
+    a = source("a", a_files(edit), STORE)
+    b = source("b", b_files(), PAY)
     assert resolve(b_definition(), announced=[a, b]) == resolve(b_definition(), announced=[b])
     with pytest.raises(InvalidDefinitionError, match="no participant that may serve"):
         resolve(b_definition(), announced=[a])
@@ -85,7 +86,8 @@ def test_shared_type_keeps_a_mark_that_only_one_called_participant_has():
 def test_type_that_no_step_uses_comes_from_its_namespace():
     written = waiting_definition("b-wait")
     written.input_type = "b.v1.Order"
-    a, b = source("a", a_files("no marks"), STORE), source("b", b_files(), PAY)
+    a = source("a", a_files("no marks"), STORE)
+    b = source("b", b_files(), PAY)
     assert resolve(written, announced=[a, b]) == resolve(written, announced=[b])
     with pytest.raises(InvalidDefinitionError, match="send the file"):
         resolve(written, announced=[a])
@@ -100,7 +102,8 @@ def test_company_prefix_does_not_make_a_copy_trusted():
         )
         return source(team, files, f"{package}.Api")
 
-    a, b = importer("acme.a", "acme.a.v1", ""), importer("acme.b", "acme.b.v1", "[debug_redact = true]")
+    a = importer("acme.a", "acme.a.v1", "")
+    b = importer("acme.b", "acme.b.v1", "[debug_redact = true]")
     written = waiting_definition("b-wait")
     written.input_type = "acme.b.types.Order"
     with pytest.raises(InvalidDefinitionError, match="send the file"):
@@ -133,7 +136,8 @@ async def test_only_its_owner_or_an_operator_replaces_a_default_version(site):
     async with two_teams(site) as teams:
         await teams.announce_a()
         await teams.announce_b()
-        b, operator = teams["b"], teams["operator"]
+        b = teams["b"]
+        operator = teams["operator"]
         await b.register(b_definition())
         second = await b.register(b_definition(timeout_s=2))
         for principal, written in (("by-name", waiting_definition("b-order")), ("a-wide", a_definition("b-order"))):
@@ -179,7 +183,8 @@ async def test_step_cannot_name_the_participant_of_another_team(site, is_running
         await a.register(a_definition("a-later", 'participant: "a-not-started"'))
         await a.register(a_definition("a-chosen", 'participant_input: "owner"'))
         await a.start("a-chosen", Any(type_url=ITEM.type_url, value=b"\n\x07a-store"))
-        named, own = a_definition("a-named", 'participant: "b-pay"'), await a.open("a-open")
+        named = a_definition("a-named", 'participant: "b-pay"')
+        own = await a.open("a-open")
         options = {"kind": STEP_KIND_READ_ONLY, "participant": "b-pay"}
         execute = pb.ExecuteStepRequest(**own, step="s", method=f"{STORE}/Put", request=ITEM, options=options)
         announce = pb.AnnounceStepRequest(

@@ -61,7 +61,8 @@ async def test_grants_apply_to_each_request(secured):
         pb.CommitSagaRequest(saga_id="store", driver=1, steps=[{"action": call(WIPE)}]),
     )
     async with secured.channel("shop") as shop, secured.channel("other-initiator") as other:
-        stream, others = RawStream(shop), RawStream(other)
+        stream = RawStream(shop)
+        others = RawStream(other)
         for opened in (await stream.send(opening("store")), await others.send(opening("other"))):
             assert code_of(opened) is grpc.StatusCode.OK
         # This puts the resolved template into the cache that all callers share.
@@ -78,7 +79,9 @@ async def test_grants_apply_to_each_request(secured):
 
 async def test_descriptors_are_cached_for_one_principal(secured):
     async with secured.channel("shop") as shop, secured.channel("other-initiator") as other:
-        first, second, others = RawStream(shop), RawStream(shop), RawStream(other)
+        first = RawStream(shop)
+        second = RawStream(shop)
+        others = RawStream(other)
         await first.send(opening("store"))
         await others.send(opening("other"))
         assert (await first.send(step("store"), descriptors=FILES.data)).empty_response
@@ -97,7 +100,8 @@ async def test_driver_gets_whole_responses_without_a_ledger_read(site, monkeypat
 
 async def test_request_uses_the_current_token(site, monkeypatch):
     monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0)
-    traffic, token = Traffic(monkeypatch), site.tokens["shop"]
+    traffic = Traffic(monkeypatch)
+    token = site.tokens["shop"]
     credentials = Credentials(token=lambda: token, **site.files())
     async with site.coordinator(), SagaClient(site.address, credentials=credentials) as client:
         await streaming(client)
@@ -126,7 +130,8 @@ async def test_call_credentials_outlive_the_token_of_the_stream(site, monkeypatc
     credentials = call_credentials(site, lambda: token)
     async with site.coordinator(), site.participant(), SagaClient(site.address, credentials=credentials) as client:
         await streaming(client)
-        token, named = site.tokens["shop"], 'name = "other-initiator"'
+        token = site.tokens["shop"]
+        named = 'name = "other-initiator"'
         site.auth_file.write_text(site.auth_file.read_text().replace(named, f"{named}\nexpires = 2020-01-01T00:00:00Z"))
         if style == "declared":
             client._connection().batcher.min_in_flight = 0
@@ -138,7 +143,8 @@ async def test_call_credentials_outlive_the_token_of_the_stream(site, monkeypatc
 
 async def test_each_request_counts_against_the_rate_limit(site):
     async with site.coordinator(max_requests_per_s=3), site.channel("shop") as shop:
-        stream, began_s = RawStream(shop), time.monotonic()
+        stream = RawStream(shop)
+        began_s = time.monotonic()
         codes = [code_of(await stream.send(opening("store"))) for _ in range(30)]
         assert set(codes) == {grpc.StatusCode.OK, grpc.StatusCode.RESOURCE_EXHAUSTED}
         assert codes.count(grpc.StatusCode.OK) <= 3 + 3 * (time.monotonic() - began_s)

@@ -31,7 +31,8 @@ async def assert_no_connection(address, credentials):
 
 
 async def test_both_sides_verify_certificates(secured, tmp_path_factory):
-    own, foreign = secured.files(), Site(tmp_path_factory.mktemp("foreign")).files()
+    own = secured.files()
+    foreign = Site(tmp_path_factory.mktemp("foreign")).files()
     trust = {"ca_file": own["ca_file"]}
     for files in ({}, trust, foreign | trust, own | {"ca_file": foreign["ca_file"]}):
         await assert_no_connection(secured.address, Credentials(token=secured.tokens["operator"], **files))

@@ -26,7 +26,9 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.security, pytest.mark.slow]
 
 SEEDS = range(int(os.environ.get("AMENDS_TEAM_SEEDS", "2")))
-ROUNDS, REQUESTS_PER_ROUND, CROWD = 3, 10, 40
+ROUNDS = 3
+REQUESTS_PER_ROUND = 10
+CROWD = 40
 ITEM = Any(type_url="/a.v1.Item")
 
 
@@ -34,7 +36,9 @@ class TeamA:
     """Each `try_` method sends a few requests, which may be refused."""
 
     def __init__(self, teams, seed):
-        self.teams, self.rng, self.statuses = teams, random.Random(seed), Counter()
+        self.teams = teams
+        self.rng = random.Random(seed)
+        self.statuses = Counter()
         self.moves = [getattr(self, name) for name in dir(self) if name.startswith("try_")]
 
     async def act(self, moves):
@@ -95,7 +99,8 @@ class TeamA:
         await self.teams["a"].sagas.ExecuteStep(step)
 
     async def try_saga_of_b(self):
-        sagas, saga_id = self.teams["a"].sagas, self.b_saga_id()
+        sagas = self.teams["a"].sagas
+        saga_id = self.b_saga_id()
         call, request = self.rng.choice((
             (sagas.AbortSaga, pb.AbortSagaRequest(saga_id=saga_id)),
             (sagas.SignalSaga, pb.SignalSagaRequest(saga_id=saga_id, step="wait")),
@@ -127,7 +132,8 @@ async def reflected(caller, symbol):
 
 async def round_of_b(teams, number):
     """Deploy, apply a definition, and run sagas of both styles. Return what team B and a viewer see."""
-    b, seen = teams["b"], {}
+    b = teams["b"]
+    seen = {}
     await teams.announce_b()
     seen["applied"] = (await teams["operator"].register(b_definition(f"b-new-{number}"), make_default=True)).version
     for owner, name in (("ada", "b-order"), ("nowhere", f"b-new-{number}"), ("own", "b-own")):
@@ -155,7 +161,8 @@ async def concurrent_calls(teams):
 async def observe(site, seed):
     """Run team B, beside team A unless `seed` is None."""
     async with two_teams(site) as teams:
-        a, seen = None if seed is None else TeamA(teams, seed), {}
+        a = None if seed is None else TeamA(teams, seed)
+        seen = {}
         if a:
             await a.act([a.try_edited_copy, a.try_own_saga])
         await teams.announce_b()

@@ -15,7 +15,10 @@ class Handler:
     """Echoes the SKU and repeats it `quantity` times. A SKU that starts with "hold" waits for `release`."""
 
     def __init__(self):
-        self.started, self.cancelled, self.headers, self.release = [], [], [], asyncio.Event()
+        self.started = []
+        self.cancelled = []
+        self.headers = []
+        self.release = asyncio.Event()
 
     async def __call__(self, request, context):
         self.started.append(request.sku)

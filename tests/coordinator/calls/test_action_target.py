@@ -51,7 +51,9 @@ async def test_call_without_a_recorded_participant_is_not_sent(names: tuple[str,
 
 async def test_compensation_prefers_the_instance_of_its_action() -> None:
     """S4: any other instance may have gained a barrier that has no row for the action."""
-    at_first, at_second, rows = [], [], []
+    at_first = []
+    at_second = []
+    rows = []
     directory = SimpleNamespace(instances=lambda **_: rows)
     async with listening(at_first) as first, listening(at_second) as second, caller_of(directory) as participants:
         (row,) = Directory(("bank-a",), first).instances(service="bank.Desk", participant="bank-a")

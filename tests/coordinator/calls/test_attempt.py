@@ -22,7 +22,9 @@ from tests.support.scenarios.frames import RawResponse, message, raw_response_se
 from tests.support.waiting import GROWING_TIMEOUTS_S
 
 TIMEOUT_S = 30.0
-OK, REJECTED, INVALID = ((b"grpc-status", b"0"),), ((b"grpc-status", b"9"),), ((b"grpc-status", b"99"),)
+OK = ((b"grpc-status", b"0"),)
+REJECTED = ((b"grpc-status", b"9"),)
+INVALID = ((b"grpc-status", b"99"),)
 SEALED = (b"amends-sealed", b"1")
 
 
@@ -30,7 +32,8 @@ class Handler(grpc.GenericRpcHandler):
     """Behaves as the request's bytes direct."""
 
     def __init__(self):
-        self.started, self.cancelled = asyncio.Event(), asyncio.Event()
+        self.started = asyncio.Event()
+        self.cancelled = asyncio.Event()
 
     def service(self, handler_call_details):
         self.metadata = dict(handler_call_details.invocation_metadata)
@@ -161,7 +164,8 @@ async def test_cancelling_the_task_cancels_the_handler(channel, handler):
 
 @pytest.mark.parametrize("iterations", [*range(8), 20, 50])
 async def test_cancel_or_close_at_any_moment(channel, iterations):
-    cancelled, closed = asyncio.create_task(attempt(channel, b"wait")), asyncio.create_task(attempt(channel, b"wait"))
+    cancelled = asyncio.create_task(attempt(channel, b"wait"))
+    closed = asyncio.create_task(attempt(channel, b"wait"))
     for _ in range(iterations):
         await asyncio.sleep(0)
     cancelled.cancel()

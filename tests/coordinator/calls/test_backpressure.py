@@ -25,7 +25,8 @@ from amends_coordinator.core.model.states import Outcome
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 FULL = AttemptResult(outcome=Outcome.NOT_SENT, full_limit="threads")
-ONE, TWO = ("a",), ("a", "b")
+ONE = ("a",)
+TWO = ("a", "b")
 
 
 def run(main):
@@ -125,7 +126,8 @@ def test_unused_rate_allows_no_burst_later():
 
 def test_new_instance_may_have_another_rate():
     async def main():
-        pressure, new = Backpressure(), ("new",)
+        pressure = Backpressure()
+        new = ("new",)
         turn_away(pressure, rate_reply(100, 0.01))
         assert pressure.full("mail", new) is None
         turn_away(pressure, rate_reply(0.1, 10), new)
@@ -193,7 +195,8 @@ def test_unknown_rate_is_probed_with_one_call(instances, rate):
 
 def test_pause_doubles_until_a_probe_finds_more_room():
     async def main():
-        pressure, pauses = Backpressure(), []
+        pressure = Backpressure()
+        pauses = []
         pressure.in_flight["mail"] = 2
         for _ in range(7):
             turn_away(pressure, FULL)
@@ -241,7 +244,8 @@ def test_starved_instance_gets_more_calls_after_each_quick_ping():
 
 async def calls_per_ping(ramp, pings):
     """Send calls that never end, and return how many are in flight at each ping."""
-    call_count, counts = 0, []
+    call_count = 0
+    counts = []
     for _ in range(pings):
         while ramp.allows_more_than(call_count, on_growth=lambda: None):
             call_count += 1

@@ -134,7 +134,8 @@ async def test_waiting_call_for_a_removed_service_is_not_sent() -> None:
 
 
 async def test_burst_grows_by_one_ramp_per_round_trip() -> None:
-    directory, count = Directory(), FREE_CALLS + 4 * RAMP_CALLS
+    directory = Directory()
+    count = FREE_CALLS + 4 * RAMP_CALLS
     async with listening(BlockingServer()) as desk, caller_of(directory) as participants:
         directory.add("a", desk.address, capacity=0)
         calls = asyncio.gather(*(participants.call(request(f"s{number}")) for number in range(count)))
@@ -145,7 +146,8 @@ async def test_burst_grows_by_one_ramp_per_round_trip() -> None:
 
 
 async def test_slow_turn_away_spreads_the_calls_of_every_method() -> None:
-    directory, count = Directory(), 4 * STARVED_CALLS
+    directory = Directory()
+    count = 4 * STARVED_CALLS
     async with listening(BlockingServer(is_starved=True)) as desk, caller_of(directory) as participants:
         directory.add("a", desk.address, capacity=0)
         made = calls(participants, request("first", service="desk.Limited"))

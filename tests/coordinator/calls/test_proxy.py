@@ -73,7 +73,8 @@ async def test_bare_http_status_is_unknown(transport, status):
 @pytest.mark.parametrize("size", [10, 400_000])
 async def test_goaway_neither_loses_nor_repeats_a_call(transport, size):
     """S1, S12: nginx sends GOAWAY after four requests. The larger size exceeds gRPC's default retry buffer."""
-    seen, keys = [], [f"key-{number:02}" for number in range(30)]
+    seen = []
+    keys = [f"key-{number:02}" for number in range(30)]
 
     async def record(request, context):
         seen.append(current_step().key)

@@ -23,9 +23,11 @@ from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.ports.connections import NotDescribedError, StaticConnection
 
 _pb: Any = reflection_pb2  # Any: untyped, see above
-V1, V1ALPHA = "grpc.reflection.v1", "grpc.reflection.v1alpha"
+V1 = "grpc.reflection.v1"
+V1ALPHA = "grpc.reflection.v1alpha"
 SERVICE = "acme.v1.ChargeService"
-CHARGES, PRICE = charges_pb2.DESCRIPTOR.serialized_pb, price_pb2.DESCRIPTOR.serialized_pb
+CHARGES = charges_pb2.DESCRIPTOR.serialized_pb
+PRICE = price_pb2.DESCRIPTOR.serialized_pb
 FILES = {"acme/v1/charges.proto": CHARGES, "acme/v1/price.proto": PRICE}
 
 # Any: the messages of reflection are untyped, see above.

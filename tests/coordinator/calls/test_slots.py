@@ -168,7 +168,8 @@ async def turned_away(caller, desk, rate):
     """Return the reply that states a rate, and the longest pause that follows it."""
     slot = await connected_slot(caller)
     desk.full = ((headers.FULL, "mail"), (headers.RATE, rate))
-    answer, after = await caller.attempt(CALL, slot), caller.reserve(CALL)
+    answer = await caller.attempt(CALL, slot)
+    after = caller.reserve(CALL)
     assert answer.outcome == Outcome.NOT_SENT
     assert answer.full_limit == "mail"
     if isinstance(after, Full):

@@ -40,7 +40,9 @@ def channels_of(caller):
 
 @pytest.mark.parametrize("kind", ["registered", "static", "static with TLS"])
 async def test_burst_spreads_over_connections(kind, tmp_path):
-    directory, credentials, tls = Directory(), None, None
+    directory = Directory()
+    credentials = None
+    tls = None
     if kind == "static with TLS":
         certificate, key = Authority(tmp_path).issue("desk")
         credentials = grpc.ssl_server_credentials([(key.read_bytes(), certificate.read_bytes())])
@@ -70,7 +72,10 @@ async def test_light_load_uses_one_channel():
 async def test_call_streams_and_pings_fit_beside_unary_calls(frames, monkeypatch):
     options = [*participant_server.SERVER_OPTIONS, ("grpc.max_concurrent_streams", 100)]
     monkeypatch.setattr(participant_server, "SERVER_OPTIONS", options)
-    used, stream_call, opened, open_channel = set(), CallStream.call, [], grpc.aio.insecure_channel
+    used = set()
+    stream_call = CallStream.call
+    opened = []
+    open_channel = grpc.aio.insecure_channel
 
     def recording(target, *rest, **named):
         opened.append((target, open_channel(target, *rest, **named)))
@@ -111,7 +116,8 @@ async def test_idle_spares_disconnect_and_serve_the_next_burst(monkeypatch):
 async def test_slot_on_a_disconnected_spare_sends_nothing_there(monkeypatch):
     """S4: behind a load balancer, a spare can fail while the first channel stays ready."""
     monkeypatch.setattr(channels, "CALLS_PER_CHANNEL", 2)
-    directory, call = Directory(), request("s")
+    directory = Directory()
+    call = request("s")
     async with listening(BlockingServer()) as desk, caller_of(directory) as caller:
         directory.add("1", desk.address)
         await burst(caller, desk, 1)

@@ -80,7 +80,8 @@ def test_delays_never_leave_their_bounds(attempt: int, initial: int, maximum: in
 def test_five_thousand_attempts() -> None:
     """An outage of 5,000 attempts neither overflows nor leaves the cap, and costs nothing."""
     plan = dataclasses.replace(ACTION_RETRY, initial_delay_us=MILLISECOND, maximum_delay_us=20 * MILLISECOND)
-    intent, now = an_intent(), 0
+    intent = an_intent()
+    now = 0
     for attempt in range(1, 5_001):
         charged = charge(replace(intent, attempt=attempt), plan, NOT_SENT, at(now / SECOND, fraction=0.999))
         assert charged.delay_us < 20 * MILLISECOND
@@ -167,9 +168,7 @@ def test_try_later_after_a_long_outage_gets_a_whole_budget():
 def test_wait_for_a_slot_costs_no_budget_and_is_an_outage_only_while_the_participant_is_silent() -> None:
     """S12."""
     waited = structs.replace(at(1), queued_us=50 * SECOND, silent_us=3 * SECOND)
-    charged, plain = (
-        charge(an_intent(), ACTION_RETRY, UNKNOWN, waited),
-        charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1)),
-    )
+    charged = charge(an_intent(), ACTION_RETRY, UNKNOWN, waited)
+    plain = charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1))
     assert charged.spent_us == plain.spent_us
     assert charged.unsent_us == 3 * SECOND

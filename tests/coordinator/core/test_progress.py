@@ -17,7 +17,8 @@ from tests.support.core.stories import answer
 
 pytestmark = pytest.mark.unit
 
-RESERVE, PAY = StepName("reserve"), StepName("pay")
+RESERVE = StepName("reserve")
+PAY = StepName("pay")
 
 
 def after(saga: Saga, *events: Event) -> Saga:

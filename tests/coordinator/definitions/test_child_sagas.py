@@ -38,7 +38,8 @@ from tests.support.definitions.samples import (
 
 pytestmark = pytest.mark.unit
 
-HOUR_S, DAY_S = 3_600, 86_400
+HOUR_S = 3_600
+DAY_S = 86_400
 HEAD = f'name: "tour" input_type: "{PACKAGE}.Trip"'
 UNDO = f'''name: "untrip" input_type: "{PACKAGE}.FindStayRequest"
 steps {{ name: "close" kind: STEP_KIND_RETRIABLE action {{ method: "{SERVICE}/Close" }} }}'''
@@ -67,7 +68,8 @@ def faults(written: pb.SagaDefinition, **options) -> dict[str, str]:
 
 
 def test_a_child_is_stored_as_if_it_were_registered_alone() -> None:
-    parent, alone = registered(definition(TOUR)), registered(definition(TRIP))
+    parent = registered(definition(TOUR))
+    alone = registered(definition(TRIP))
     assert parent.steps[0].action.saga == alone
     assert resolve(parent) == parent
     assert not parent.steps[0].action.method  # An older node cannot compile a call without a method.
@@ -84,7 +86,8 @@ def test_a_changed_child_changes_the_version_of_its_parent() -> None:
 
 
 def test_children_and_parents_lend_each_other_descriptors() -> None:
-    from_parent, from_children = definition(TOUR), definition(TOUR)
+    from_parent = definition(TOUR)
+    from_children = definition(TOUR)
     from_parent.descriptors.CopyFrom(ANNOUNCED)
     for call in (from_children.steps[0].action, from_children.steps[0].compensation):
         call.saga.descriptors.CopyFrom(ANNOUNCED)
@@ -231,7 +234,8 @@ def test_whole_days_are_printed_without_a_time() -> None:
 def nested(depth: int) -> pb.SagaDefinition:
     written = definition(HEAD + 'steps { name: "rest" sleep { seconds: 1 } }')
     for _ in range(depth):
-        child, written = written, definition(HEAD + step("go", ""))
+        child = written
+        written = definition(HEAD + step("go", ""))
         written.steps[0].action.saga.CopyFrom(child)
     return written
 
@@ -254,7 +258,8 @@ def test_the_size_of_children_is_limited() -> None:
 def test_a_child_that_many_steps_call_is_resolved_once(monkeypatch: pytest.MonkeyPatch) -> None:
     written = definition(HEAD + step("a", nap()))
     for _ in range(3):
-        child, written = written, definition(HEAD + step("a", "") + step("b", ""))
+        child = written
+        written = definition(HEAD + step("a", "") + step("b", ""))
         for each in written.steps:
             each.action.saga.CopyFrom(child)
     monkeypatch.setattr(registration, "version_of", version_of := Mock(wraps=registration.version_of))

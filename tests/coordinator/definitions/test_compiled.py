@@ -37,7 +37,9 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.unit
 
-BOOK, PAY, TELL = StepName("book"), StepName("pay"), StepName("tell")
+BOOK = StepName("book")
+PAY = StepName("pay")
+TELL = StepName("tell")
 
 
 def everything(bindings: str, *, literals: str = "") -> str:
@@ -164,7 +166,8 @@ def test_compensation_and_lookup_copy_from_the_action() -> None:
     of = compiled()
     asked = lodging_pb2.BookRequest(guest="Ada", nights=2, invoice="ACME").SerializeToString()
     answered = lodging_pb2.BookResponse(booking_id="b-7", guest="A. Lovelace").SerializeToString()
-    known, unknown = saga(of, b"", intent("book", asked, answered)), saga(of, b"", intent("book", asked, None))
+    known = saga(of, b"", intent("book", asked, answered))
+    unknown = saga(of, b"", intent("book", asked, None))
     cancel = lodging_pb2.CancelRequest.FromString(of.bind(known, BOOK, Direction.COMPENSATION))
     assert cancel == lodging_pb2.CancelRequest(booking_id="b-7", guest="A. Lovelace", nights=2, invoice="ACME")
     find = lodging_pb2.FindBookingRequest.FromString(of.bind(unknown, BOOK, Direction.LOOKUP))
@@ -178,7 +181,8 @@ def test_compensation_and_lookup_copy_from_the_action() -> None:
 def test_by_key_a_compensation_is_built_without_the_response() -> None:
     """Covers S4."""
     written = definition()
-    written.steps[0].compensation.method, written.steps[0].compensation.by_key = f"{SERVICE}/Cancel", True
+    written.steps[0].compensation.method = f"{SERVICE}/Cancel"
+    written.steps[0].compensation.by_key = True
     of = compile_definition(stored(registered(written)))
     asked = lodging_pb2.BookRequest(guest="Ada", nights=2).SerializeToString()
     request = of.bind(saga(of, b"", intent("book", asked, None)), BOOK, Direction.COMPENSATION)

@@ -58,7 +58,8 @@ def test_missing_and_cyclic_imports_are_rejected() -> None:
 
 
 def test_digest_ignores_comments_and_default_json_names() -> None:
-    plain, rich = money("units_whole").file[0], money("units_whole").file[0]
+    plain = money("units_whole").file[0]
+    rich = money("units_whole").file[0]
     rich.source_code_info.location.add(leading_comments="what it is")
     rich.message_type[0].field[0].json_name = "unitsWhole"
     assert file_digest(plain) == file_digest(rich)
@@ -83,7 +84,8 @@ def test_protobufs_own_files_never_conflict() -> None:
 
 def test_our_own_annotations_never_conflict() -> None:
     """Covers L2."""
-    newer, older = FileDescriptorSet(), FileDescriptorSet()
+    newer = FileDescriptorSet()
+    older = FileDescriptorSet()
     annotations_pb2.DESCRIPTOR.CopyToProto(newer.file.add())
     annotations_pb2.DESCRIPTOR.CopyToProto(older.file.add())
     older.file[0].message_type[0].field[0].number = 99

@@ -11,7 +11,8 @@ pytestmark = pytest.mark.unit
 
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 OF_HOLD = 'request { bindings { target: "hold_id" step_response { step: "hold" path: "hold_id" } } }'
-BARRIER, NONE = "guarantee: GUARANTEE_BARRIER", "guarantee: GUARANTEE_NONE"
+BARRIER = "guarantee: GUARANTEE_BARRIER"
+NONE = "guarantee: GUARANTEE_NONE"
 
 
 def call(method: str, *said: str) -> str:

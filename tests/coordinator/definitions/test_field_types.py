@@ -13,7 +13,9 @@ from tests.support.definitions.protos import compile_protos, load_strictly
 
 pytestmark = pytest.mark.unit
 
-PROTO2, PROTO3, EDITION = 'syntax = "proto2";', 'syntax = "proto3";', 'edition = "2023";'
+PROTO2 = 'syntax = "proto2";'
+PROTO3 = 'syntax = "proto3";'
+EDITION = 'edition = "2023";'
 IMPORTS = {"google.longrunning": "google/longrunning/operations.proto", "amends.v1": "amends/v1/annotations.proto"}
 """By package. Compiling these takes most of a test's time, so a proto imports only those that it uses."""
 

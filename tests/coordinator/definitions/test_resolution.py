@@ -128,7 +128,8 @@ def test_a_compensation_needs_the_response_only_if_it_reads_it() -> None:
     assert not book.lookup.needs_response
     written = definition()
     call = written.steps[0].compensation
-    call.method, call.by_key = f"{SERVICE}/Cancel", True
+    call.method = f"{SERVICE}/Cancel"
+    call.by_key = True
     assert registered(written).steps[0].compensation.by_key
 
 
@@ -175,7 +176,8 @@ def test_equal_content_has_one_version() -> None:
 def test_version_ignores_custom_options() -> None:
     """JSON drops unknown options, and serializers order known ones differently."""
     http = b"\x82\xd3\xe4\x93\x02\x03\x22\x01/"  # option (google.api.http) = { post: "/" }
-    behind, before = definition(), definition()
+    behind = definition()
+    before = definition()
     for sent in (behind, before):
         sent.descriptors.CopyFrom(ANNOUNCED)
         (lodging,) = (file for file in sent.descriptors.file if file.service)

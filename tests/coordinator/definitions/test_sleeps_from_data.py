@@ -21,7 +21,8 @@ from tests.support.definitions.samples import PACKAGE, SERVICE, compiled, defini
 pytestmark = pytest.mark.unit
 
 NOW = datetime(2027, 3, 1, tzinfo=UTC)
-NOW_US, YEAR_S = int(NOW.timestamp()) * 1_000_000, 366 * 86_400
+NOW_US = int(NOW.timestamp()) * 1_000_000
+YEAR_S = 366 * 86_400
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 UNTIL = 'steps { name: "rest" sleep_until { input: "begin_time" } %s }'
 

@@ -36,7 +36,8 @@ pytestmark = pytest.mark.unit
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 FREE = f'method: "{SERVICE}/Free" request {{ bindings {{ target: "reason" input: "guest" }} }}'
 HOUR_US = 3_600_000_000
-A, UNDO = StepName("a"), Direction.COMPENSATION
+A = StepName("a")
+UNDO = Direction.COMPENSATION
 
 
 def held(action: str = "", undo: str = "", lookup: str = "", *, said: str = "", kind: str = "") -> str:

@@ -44,7 +44,8 @@ class Cluster(AsyncExitStack):
 
     async def add(self, answer=succeed, *, offset_s=0, **settings):
         settings = {"sweep_interval_s": 1, "heartbeat_interval_s": 2} | settings
-        name, ledger = f"node-{len(self.store.nodes)}", NetworkedLedger(self.store)
+        name = f"node-{len(self.store.nodes)}"
+        ledger = NetworkedLedger(self.store)
         return await self.enter_async_context(
             running_engine(
                 ledger, answer=answer, node=name, clock=LedgerClock(clock(offset_s)), check_leaks=False, **settings

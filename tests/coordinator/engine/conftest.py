@@ -15,7 +15,9 @@ from tests.support.engine.running import Telemetry
 @pytest.fixture
 async def bench() -> AsyncIterator[Bench]:
     """An empty registry on an open ledger."""
-    ledger, clock, telemetry = CountingLedger(), ManualClock(), Telemetry()
+    ledger = CountingLedger()
+    clock = ManualClock()
+    telemetry = Telemetry()
     await ledger.open(NodeId("n"), plans=Catalog().plan)
     registry = Registry(ledger=ledger, clock=clock, telemetry=telemetry, lease_us=LEASE_US)
     yield Bench(ledger, clock, telemetry, registry)

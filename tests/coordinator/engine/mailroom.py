@@ -12,8 +12,10 @@ from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.participants import Full
 from tests.support.engine.running import REFUSED, stored
 
-SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
-ROOM, HEAD = 100, 10
+SECOND = timedelta(seconds=1)
+DAY = timedelta(days=1)
+ROOM = 100
+HEAD = 10
 """`max_running_sagas`, and the part of it that one queue's head may use."""
 OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
 TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
@@ -43,8 +45,11 @@ class Mailroom:
     """Has `capacity` slots for the methods in `limited`. Such a call takes a second, and then gets the next reply."""
 
     def __init__(self, capacity, limited=("Send",), full=Full("room")):  # noqa: B008 - immutable
-        self.capacity, self.limited, self.full = capacity, limited, full
-        self.replies, self.received = [], []
+        self.capacity = capacity
+        self.limited = limited
+        self.full = full
+        self.replies = []
+        self.received = []
 
     async def join(self, cluster, room=ROOM, **settings):
         node = await cluster.add(self._answer, max_running_sagas=room, **settings)

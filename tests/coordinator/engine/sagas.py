@@ -17,7 +17,8 @@ from tests.support.engine.running import stored
 from tests.support.scenarios.sagas import Do, Undo, steps
 
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
-MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
 
 
 def order(timeout=HOUR, **options):

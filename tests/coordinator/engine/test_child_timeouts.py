@@ -20,7 +20,9 @@ from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
-RUNNING, COMMITTED, COMPENSATED = SagaState.RUNNING, SagaState.COMMITTED, SagaState.COMPENSATED
+RUNNING = SagaState.RUNNING
+COMMITTED = SagaState.COMMITTED
+COMPENSATED = SagaState.COMPENSATED
 MINUTE = timedelta(minutes=1)
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 HOLDS = (

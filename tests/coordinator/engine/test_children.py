@@ -17,7 +17,8 @@ from tests.support.scenarios.sagas import steps
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
-COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
+COMMITTED = SagaState.COMMITTED
+COMPENSATED = SagaState.COMPENSATED
 
 
 def refuses_undo_of_inner(request):
@@ -77,7 +78,8 @@ async def test_child_that_ends_on_another_node_wakes_its_parent(cluster):
 @in_cluster
 async def test_child_starts_once_through_ledger_errors(cluster, after):
     """S9."""
-    node, tries = await cluster.add(), iter(range(100))
+    node = await cluster.add()
+    tries = iter(range(100))
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and next(tries) < 3, after=after)
     await start_parent(node)
     await asyncio.sleep(120)
@@ -113,7 +115,8 @@ async def test_unrelated_saga_with_the_id_is_left_alone(cluster):
 
 @in_cluster
 async def test_long_ids_give_distinct_children_within_the_limit(cluster):
-    node, ids = await cluster.add(), ["s" * 127 + end for end in "ab"]
+    node = await cluster.add()
+    ids = ["s" * 127 + end for end in "ab"]
     for saga_id in ids:
         await start_parent(node, saga_id=saga_id)
     await asyncio.sleep(10)
@@ -123,7 +126,8 @@ async def test_long_ids_give_distinct_children_within_the_limit(cluster):
 
 @in_cluster
 async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
-    node, outage = await cluster.add(takes(1), retention_s=5), [True]
+    node = await cluster.add(takes(1), retention_s=5)
+    outage = [True]
     fail(node.ledger, "append_command", lambda _: outage)
     await start_parent(node)
     await asyncio.sleep(60)
@@ -138,7 +142,8 @@ async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
 
 @in_cluster
 async def test_hold_on_the_parent_keeps_its_child_from_calling(cluster):
-    node, key = await cluster.add(takes(1)), HoldKey(HoldScope.DEFINITION, "parent")
+    node = await cluster.add(takes(1))
+    key = HoldKey(HoldScope.DEFINITION, "parent")
     await start_parent(node)
     await asyncio.sleep(0.5)
     await node.engine.commands.place_hold(key, ACTOR)
@@ -167,7 +172,8 @@ async def test_parent_names_the_dead_letter_and_continues_after_the_repair(clust
     await asyncio.sleep(1)
     await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(600)
-    call, (letter,) = cluster.saga().intent("kid", ACTION), cluster.saga("s~kid").dead_letters
+    call = cluster.saga().intent("kid", ACTION)
+    (letter,) = cluster.saga("s~kid").dead_letters
     assert cluster.saga().state == SagaState.COMPENSATING
     assert call.state == IntentState.WAITING
     assert letter.id in call.last_error

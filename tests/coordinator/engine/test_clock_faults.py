@@ -86,7 +86,8 @@ async def test_slow_participant_is_not_a_pause():
 
 
 async def test_forward_step_purges_nothing_early():
-    clock, purged = SteppedClock(), []
+    clock = SteppedClock()
+    purged = []
 
     class Recording(MemoryLedger):
         async def purge(self, **arguments):
@@ -103,7 +104,8 @@ async def test_forward_step_purges_nothing_early():
 
 async def test_restart_with_an_earlier_clock_resumes_at_once():
     """L1: every stored time lies a day in the future."""
-    ledger, ahead = MemoryLedger(), SteppedClock()
+    ledger = MemoryLedger()
+    ahead = SteppedClock()
     ahead.offset_s = 86_400
     async with running_engine(ledger, answer=lambda _: asyncio.Event().wait(), clock=ahead) as node:
         await node.start("s")
@@ -119,7 +121,8 @@ DAY_S = 86_400
 @pytest.mark.parametrize("corrected", ["before the stop", "during the restart"])
 async def test_retry_that_was_scheduled_a_day_ahead_runs_after_a_restart(tmp_path, corrected):
     """L1: after the correction, another write makes the saga's own row look current."""
-    clock, url = SteppedClock(), f"sqlite:///{tmp_path}/ledger.db"
+    clock = SteppedClock()
+    url = f"sqlite:///{tmp_path}/ledger.db"
     upgrade(url)
     saga = Saga("parallel", input=ScenarioInput, timeout=30 * DAY_S * SECOND)
     for name in "ab":

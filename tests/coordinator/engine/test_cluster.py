@@ -23,7 +23,8 @@ pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 @in_cluster
 async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
     """S7, S12, L1: the adopter's wall clock may be off by more than the saga's timeout."""
-    first, second = await cluster.add(takes(5)), await cluster.add(offset_s=offset_s)
+    first = await cluster.add(takes(5))
+    second = await cluster.add(offset_s=offset_s)
     await start_two_steps(first)
     first.ledger.is_down = True
     await asyncio.sleep(LEASE_S - 0.1)
@@ -41,7 +42,8 @@ async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
 
 @in_cluster
 async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
-    first, second = await cluster.add(takes(100)), await cluster.add()
+    first = await cluster.add(takes(100))
+    second = await cluster.add()
     await start_two_steps(first)
     await asyncio.sleep(0.5)
 
@@ -51,7 +53,9 @@ async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
         loads.append(saga_id)
         return await second.ledger.load(saga_id)
 
-    loads, first.ledger.load, first.ledger.is_down = [], load_at_exit, True
+    loads = []
+    first.ledger.load = load_at_exit
+    first.ledger.is_down = True
     first.engine.request_reload("s")
     await asyncio.sleep(2 * LEASE_S)
     first.ledger.is_down = False
@@ -103,9 +107,11 @@ async def test_takeover_needs_only_a_release_a_claim_and_a_write(cluster):
     def recorded(name, method):
         return lambda *args, **options: order.append(name) or method(*args, **options)
 
-    first, second = await cluster.add(takes(60)), await cluster.add()
+    first = await cluster.add(takes(60))
+    second = await cluster.add()
     await start_two_steps(first)
-    first.ledger.is_down, second.ledger.delay_s = True, lambda: 0.4
+    first.ledger.is_down = True
+    second.ledger.delay_s = lambda: 0.4
     for name in ("release_orphans", "reschedule_future", "claim", "append"):
         setattr(second.ledger, name, recorded(name, getattr(second.ledger, name)))
     await asyncio.sleep(3 * LEASE_S)
@@ -138,7 +144,8 @@ async def test_each_node_is_judged_by_its_own_lease(cluster):
 @in_cluster
 async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
     """S10, S11."""
-    owner, other = await cluster.add(takes(100)), await cluster.add()
+    owner = await cluster.add(takes(100))
+    other = await cluster.add()
     await start_two_steps(owner)
     await asyncio.sleep(0.5)
     owner.participants.answer = succeed
@@ -152,7 +159,8 @@ async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
 @in_cluster
 async def test_drain_leaves_no_unknown_outcome(cluster):
     """S12: the drain outlasts the lease, and one saga is still being inserted when it begins."""
-    leaving, staying = await cluster.add(takes(20)), await cluster.add()
+    leaving = await cluster.add(takes(20))
+    staying = await cluster.add()
     await start_two_steps(leaving)
     leaving.ledger.delay_s = lambda: 0.1
     late = asyncio.create_task(start_two_steps(leaving, "late"))
@@ -173,7 +181,8 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
     async def answer(request):
         return LOST if request.saga_id == "retried" else await takes(58 if request.saga_id == "slow" else 0.7)(request)
 
-    leaving, staying = await cluster.add(answer, idle_unload_s=0), await cluster.add()
+    leaving = await cluster.add(answer, idle_unload_s=0)
+    staying = await cluster.add()
     for saga_id in ("slow", "quick", "retried"):
         await start_two_steps(leaving, saga_id)
     await asyncio.sleep(0.001)
@@ -194,7 +203,8 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
 @in_cluster
 async def test_abort_reaches_a_call_at_a_draining_node(cluster):
     """S10."""
-    leaving, staying = await cluster.add(takes(58)), await cluster.add()
+    leaving = await cluster.add(takes(58))
+    staying = await cluster.add()
     await start_two_steps(leaving)
     stopping = asyncio.create_task(leaving.engine.stop(70))
     await asyncio.sleep(2)
@@ -237,7 +247,9 @@ async def test_only_the_saga_that_crashes_nodes_is_dead_lettered(cluster):
 @pytest.mark.parametrize("step_s", [3_600, -2])
 @in_cluster
 async def test_node_follows_a_step_of_the_database_clock(cluster, step_s):
-    follower, database, times = LedgerClock(clock(99)), clock(), []
+    follower = LedgerClock(clock(99))
+    database = clock()
+    times = []
     for _ in range(30):
         follower.synchronize(database.now(), follower.elapsed_s())
         times.append(follower.now())
@@ -266,7 +278,8 @@ async def test_unexpected_heartbeat_error_stops_the_engine(cluster):
 
 class WaitingCalls:
     def __init__(self):
-        self.waiting, self.served = 0, asyncio.Event()
+        self.waiting = 0
+        self.served = asyncio.Event()
 
     def serve(self, participant):
         self.served.set()
@@ -283,7 +296,9 @@ class WaitingCalls:
 @in_cluster
 async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
     instance = InstanceRow(participant="p", instance_id="1", address="a", capacity=capacity, lease_end_time=0)
-    jitter, nodes, loads = random.Random(capacity), [], []
+    jitter = random.Random(capacity)
+    nodes = []
+    loads = []
     for name in "xyz":
         ledger = NetworkedLedger(cluster.store)
         await ledger.open(name, plans=None)

@@ -108,7 +108,8 @@ async def loaded(node: RunningEngine) -> StoredSaga:
 
 
 async def test_command_is_decided_again_after_a_conflict() -> None:
-    ledger, participant = ContestedLedger(), Lookups()
+    ledger = ContestedLedger()
+    participant = Lookups()
     async with running_engine(ledger, answer=participant.answer) as node:
         letter = await parked(node)
         ledger.contests = 3
@@ -123,7 +124,8 @@ async def test_command_is_decided_again_after_a_conflict() -> None:
 
 async def test_endless_conflicts_raise_saga_busy() -> None:
     """L2."""
-    ledger, participant = ContestedLedger(), Lookups()
+    ledger = ContestedLedger()
+    participant = Lookups()
     async with running_engine(ledger, answer=participant.answer) as node:
         letter = await parked(node)
         ledger.contests = MAX_CONFLICTS

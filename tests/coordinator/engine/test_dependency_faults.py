@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
-COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
+COMMITTED = SagaState.COMMITTED
+COMPENSATED = SagaState.COMPENSATED
 MANY = 30
 
 
@@ -150,7 +151,8 @@ async def test_sweeper_survives_lost_acknowledgements() -> None:
 
 async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
     """S12."""
-    away, reached = asyncio.Event(), asyncio.Event()
+    away = asyncio.Event()
+    reached = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
         if request.step == "a":
@@ -318,7 +320,8 @@ async def test_fencing_is_not_reported_as_a_driver_failure(monkeypatch) -> None:
 
 async def test_stop_answers_waiters_without_the_ledger() -> None:
     """S11: the ledger may be the reason for the stop."""
-    called, away = asyncio.Event(), asyncio.Event()
+    called = asyncio.Event()
+    away = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
         called.set()

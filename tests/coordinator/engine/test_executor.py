@@ -89,7 +89,8 @@ class SlowLedger(MemoryLedger):
 
 
 async def test_decisions_of_one_saga_never_overlap() -> None:
-    released, answered = asyncio.Event(), asyncio.Event()
+    released = asyncio.Event()
+    answered = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
         await released.wait()

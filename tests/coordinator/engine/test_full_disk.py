@@ -52,7 +52,8 @@ class Disk(sqlite3.Connection):
 
 async def test_full_disk_suspends_sagas_without_calls_or_rollbacks(tmp_path: Path) -> None:
     """S1, S11, S12."""
-    answered, full = asyncio.Event(), asyncio.Event()
+    answered = asyncio.Event()
+    full = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
         if request.step == "a" and request.saga_id == "s":

@@ -46,7 +46,9 @@ class GatedServicer(NoOpService):
     """Can hold calls and then answer them all at once."""
 
     def __init__(self) -> None:
-        self.holding, self.waiting, self._go_on = False, 0, asyncio.Event()
+        self.holding = False
+        self.waiting = 0
+        self._go_on = asyncio.Event()
 
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
         if self.holding:
@@ -56,7 +58,8 @@ class GatedServicer(NoOpService):
 
     def answer(self) -> None:
         self._go_on.set()
-        self.waiting, self._go_on = 0, asyncio.Event()
+        self.waiting = 0
+        self._go_on = asyncio.Event()
 
 
 @asynccontextmanager
@@ -103,7 +106,9 @@ async def test_concurrent_sagas_share_transactions(tmp_path: Path) -> None:
     together = GatedServicer()
     async with running(tmp_path, does=together) as (client, ledger):
         assert isinstance(await client.run(SAGA, ScenarioInput()), Committed)
-        together.holding, ledger.given, before = True, 0, ledger.statistics
+        together.holding = True
+        ledger.given = 0
+        before = ledger.statistics
         runs: list[asyncio.Task[object]] = []
         for decision in range(1, DECISIONS + 1):
             with writes_blocked(tmp_path / LEDGER):

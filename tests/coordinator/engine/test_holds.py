@@ -26,7 +26,8 @@ EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 @in_cluster
 async def test_hold_pauses_calls_on_every_node_without_cost(cluster, key):
     """L1: the hold lasts three retry budgets, and the saga is neither in memory nor written meanwhile."""
-    first, second = await cluster.add(takes(3)), await cluster.add()
+    first = await cluster.add(takes(3))
+    second = await cluster.add()
     await start_two_steps(first)
     await second.engine.commands.place_hold(key, ACTOR)
     await asyncio.sleep(5)
@@ -94,9 +95,11 @@ async def test_rollback_starts_under_a_hold_and_its_compensations_wait(cluster, 
 
 @in_cluster
 async def test_hold_covers_a_stopped_participant(cluster):
-    node, service = await cluster.add(), "scenario.v1.StepService"
+    node = await cluster.add()
+    service = "scenario.v1.StepService"
     directory = node.engine._context.directory
-    directory.names, directory.away = {service: [], "": []}, {service: ["steps"]}
+    directory.names = {service: [], "": []}
+    directory.away = {service: ["steps"]}
     for key in (PARTICIPANT._replace(target="misspelt"), PARTICIPANT):
         await node.engine.commands.place_hold(key, ACTOR)
     await start_two_steps(node)

@@ -114,7 +114,8 @@ def test_large_sagas_queue_while_small_ones_commits_and_aborts_pass():
     async def main():
         async with watching_memory(max_running_bytes=BUDGET) as (rehearsal, _):
             drivers = rehearsal._incarnation.coordinator._engine._supervisor._in_memory
-            sizes, waiting = [], [await RawClient(rehearsal.channel, name).open() for name in ("commits", "aborts")]
+            sizes = []
+            waiting = [await RawClient(rehearsal.channel, name).open() for name in ("commits", "aborts")]
             for client in waiting:
                 await client.execute("a", request=large())
 

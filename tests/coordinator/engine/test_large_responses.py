@@ -44,7 +44,9 @@ class Participant:
     def __init__(self, size_bytes, hang_s=1):
         self.hang_s = hang_s
         self.response = DoResponse(name="r" * size_bytes).SerializeToString()
-        self.calls, self.active, self.most = Counter(), 0, 0
+        self.calls = Counter()
+        self.active = 0
+        self.most = 0
 
     async def answer(self, request):
         self.calls[request.saga_id] += 1
@@ -115,7 +117,8 @@ async def test_hung_participant_takes_no_reservations_from_another_with_the_same
 async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
     """L2."""
     node, _ = await node_without_reservations(cluster)
-    saga, retry = Saga("optional", input=ScenarioInput), Retry(total_timeout=timedelta(seconds=10))
+    saga = Saga("optional", input=ScenarioInput)
+    retry = Retry(total_timeout=timedelta(seconds=10))
     saga.retriable("a", Do(name="a"), best_effort=True, timeout=HOUR, retry=retry)
     await start_many(node, saga, ["optional"])
     await asyncio.sleep(20)
@@ -123,7 +126,8 @@ async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
 
 
 def test_items_are_limited_until_their_method_has_responded():
-    limiter, queue = responses.ResponseLimiter(1), QueueKey("p", "m", is_action=True)
+    limiter = responses.ResponseLimiter(1)
+    queue = QueueKey("p", "m", is_action=True)
     assert limiter.limits("m", "each.0") is True
     assert limiter.limits("m", "plain") is False
     for _ in range(2 * LIMIT):
@@ -139,7 +143,8 @@ def test_items_are_limited_until_their_method_has_responded():
 async def test_wait_does_not_keep_a_large_waiting_saga_in_memory(cluster, monkeypatch):
     saga = Saga("waiter", input=ScenarioInput)
     saga.wait_for("approval", DoResponse, timeout=HOUR)
-    node, loaded = await cluster.add(), []
+    node = await cluster.add()
+    loaded = []
     await start_many(node, saga, ["s"], LARGE)
     await asyncio.sleep(1)
     load = node.ledger.load_outline

@@ -100,7 +100,8 @@ async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_me
 @in_cluster
 async def test_signal_is_accepted_after_the_timeout_of_a_saga_that_waits_for_memory(cluster, why):
     """S12."""
-    saga, is_timely = Saga("approval", input=ScenarioInput, timeout=HOUR), why == "it arrived in time"
+    saga = Saga("approval", input=ScenarioInput, timeout=HOUR)
+    is_timely = why == "it arrived in time"
     if not is_timely:
         saga.pivot("pivot", Do(name="pivot"))
     saga.wait_for("approval", DoResponse, timeout=MINUTE)
@@ -149,7 +150,8 @@ async def test_sagas_that_grow_are_evicted_at_no_cost(cluster):
     saga = Saga("growing", input=ScenarioInput, timeout=HOUR)
     for name in "abcdef":
         saga.step(name, Do(name=name), retry=Retry(maximum_attempts=1)).compensated_by(Undo(name=name), by_key=True)
-    response, sizes = DoResponse(effect_id="x" * 40_000).SerializeToString(), []
+    response = DoResponse(effect_id="x" * 40_000).SerializeToString()
+    sizes = []
 
     async def answer(request):
         await asyncio.sleep(1)

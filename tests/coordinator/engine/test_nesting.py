@@ -20,8 +20,10 @@ from tests.support.scenarios.sagas import Do, Undo
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
-COMMITTED, COMPENSATED = SagaState.COMMITTED, SagaState.COMPENSATED
-MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
+COMMITTED = SagaState.COMMITTED
+COMPENSATED = SagaState.COMPENSATED
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
 EVERYTHING = HoldKey(HoldScope.EVERYTHING)
 SLOW = {"sweep_interval_s": 30, "heartbeat_interval_s": 600, "lease_ttl_s": 3_000}
 
@@ -86,7 +88,8 @@ async def test_rollback_reaches_a_child_under_a_hold(cluster, generations, key, 
 
 @in_cluster
 async def test_timeout_reaches_a_child_under_a_hold(cluster):
-    node, saga = await cluster.add(**SLOW), new("parent", timeout=12 * MINUTE)
+    node = await cluster.add(**SLOW)
+    saga = new("parent", timeout=12 * MINUTE)
     saga.read_only("first", Do(name="first"))
     saga.step("kid", payment()(saga.input)).compensated_by(Undo(name="kid"))
     await node.engine.commands.place_hold(EVERYTHING, ACTOR)
@@ -139,7 +142,8 @@ async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
 @pytest.mark.parametrize(("generations", "name"), [(1, "parent"), (2, "parent"), (2, "middle")])
 @in_cluster
 async def test_hold_on_a_definition_covers_its_running_descendants(cluster, generations, name):
-    node, key = await cluster.add(**SLOW), HoldKey(HoldScope.DEFINITION, name)
+    node = await cluster.add(**SLOW)
+    key = HoldKey(HoldScope.DEFINITION, name)
     await start_parent(node, family(generations))
     await start_parent(node, payment(), "alone")
     await wait(MINUTE)
@@ -263,7 +267,9 @@ def stuck():
 @in_cluster
 async def test_nearest_handler_is_called_once(cluster, handlers, called, is_detached):
     """S2. The handler fails too, and its own dead letter calls nobody. Its node did not start the family."""
-    first, child, middle = await cluster.add(takes(100)), stuck(), new("middle")
+    first = await cluster.add(takes(100))
+    child = stuck()
+    middle = new("middle")
     saga = new("parent")
     for each in (child, middle, saga):
         if each.name in handlers:
@@ -293,7 +299,8 @@ async def pause(node, time):
 @in_cluster
 async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minutes):
     """S12. The pause outlasts the parent's whole timeout of 5 h, and leaves time for its later steps."""
-    node, saga = await cluster.add(**SLOW), above(slow_child())
+    node = await cluster.add(**SLOW)
+    saga = above(slow_child())
     saga.sleep("afterwards", 30 * MINUTE)
     saga.pivot("ship", Do(name="ship"))
     await start_parent(node, saga)
@@ -311,7 +318,8 @@ async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minute
 @in_cluster
 async def test_default_timeout_still_ends_a_parent_after_a_restore(cluster):
     """By the clock, the child ends later than its timeout of 1 h. So its parent's 2 h begin again at that end."""
-    node, saga = await cluster.add(**SLOW), family(1)
+    node = await cluster.add(**SLOW)
+    saga = family(1)
     saga.sleep("afterwards", 70 * MINUTE)
     saga.wait_for("nobody", ScenarioInput, timeout=90 * MINUTE)
     await start_parent(node, saga)

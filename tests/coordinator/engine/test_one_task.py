@@ -38,7 +38,8 @@ class Hanging:
     """Never answers step b, and records the calling tasks."""
 
     def __init__(self) -> None:
-        self.called, self.cut = asyncio.Event(), asyncio.Event()
+        self.called = asyncio.Event()
+        self.cut = asyncio.Event()
         self.callers: list[asyncio.Task[object] | None] = []
 
     async def answer(self, request: CallRequest) -> AttemptResult:
@@ -85,7 +86,8 @@ async def test_task_continues_after_its_call_is_cancelled() -> None:
 
 async def test_losing_ownership_cancels_the_call() -> None:
     """S7."""
-    hanging, ledger = Hanging(), MemoryLedger()
+    hanging = Hanging()
+    ledger = MemoryLedger()
     async with running_engine(ledger, answer=hanging.answer) as node:
         await node.start("s", "a", "b")
         await hanging.called.wait()
@@ -118,7 +120,8 @@ class DelayedStartLedger(MemoryLedger):
 
     def __init__(self) -> None:
         super().__init__()
-        self.written, self.gate = asyncio.Event(), asyncio.Event()
+        self.written = asyncio.Event()
+        self.gate = asyncio.Event()
 
     async def start(self, new: NewSaga) -> Started:
         started = await super().start(new)
@@ -153,7 +156,8 @@ def parallel_saga() -> StoredDefinition:
 @pytest.mark.parametrize("turns", range(6))
 async def test_stop_during_the_last_answer_raises_no_error(turns: int) -> None:
     """S7."""
-    called, answered = asyncio.Event(), asyncio.Event()
+    called = asyncio.Event()
+    answered = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
         if request.step == "b":

@@ -66,7 +66,10 @@ class World:
     """Fails the calls of one method at the participant "down", and rejects the step "fail"."""
 
     def __init__(self, outage, method="Work", only=None):
-        self.outage, self.method, self.only, self.clock = outage, method, only, clock()
+        self.outage = outage
+        self.method = method
+        self.only = only
+        self.clock = clock()
         self.done_s = {}
 
     async def __call__(self, request):
@@ -185,7 +188,8 @@ async def test_one_hung_item_does_not_fail_the_others(cluster):
 @in_cluster
 async def test_time_under_a_hold_is_not_an_outage(cluster):
     """S12: the attempt after the release fails too, and the step still has most of its budget."""
-    world, key = World("unavailable"), HoldKey(HoldScope.PARTICIPANT, "down")
+    world = World("unavailable")
+    key = HoldKey(HoldScope.PARTICIPANT, "down")
     node = await cluster.add(world)
     await start(node, best_effort("after the pivot"))
     await asyncio.sleep(0.3)
@@ -278,7 +282,9 @@ async def test_stalled_lookups_do_not_keep_the_refund_waiting(cluster):
 
 
 def test_refund_of_a_client_driven_saga_waits_about_one_budget():
-    stock, bank, refunds_s = Service("outages.Stock"), Service("outages.Bank"), []
+    stock = Service("outages.Stock")
+    bank = Service("outages.Bank")
+    refunds_s = []
 
     @stock.step
     async def reserve(job: Job) -> Job:

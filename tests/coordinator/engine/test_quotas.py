@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.unit
 
-ROOM, SHARE, HEAD = 20, 10, 1
+ROOM = 20
+SHARE = 10
+HEAD = 1
 MANY = 100
 OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK")
 TRY_LATER = AttemptResult(outcome=Outcome.NOT_SENT, status_code="UNAVAILABLE", message="full")
@@ -129,7 +131,8 @@ async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> Non
 
 async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
     """L1, L2."""
-    gate, ledger = Gate("slow", "stuck"), MemoryLedger()
+    gate = Gate("slow", "stuck")
+    ledger = MemoryLedger()
     async with running_engine(ledger, answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
             await start(node, f"slow-{number}", "slow", "stuck", side_by_side=True)
@@ -146,7 +149,8 @@ async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
 
 async def test_recovery_respects_quotas() -> None:
     """L1, L2."""
-    gate, ledger = Gate(), MemoryLedger()
+    gate = Gate()
+    ledger = MemoryLedger()
     async with running_engine(ledger, answer=gate.answer, max_running_sagas=10 * MANY) as node:
         for number in range(MANY):
             await start(node, f"slow-{number}", "slow")
@@ -245,7 +249,8 @@ def test_consecutive_failures_throttle_and_each_reply_adds_a_saga() -> None:
 
 def test_throttle_ends_when_a_service_gains_a_participant() -> None:
     """L1."""
-    quotas, service = new_quotas(200), key("shop.v1.ShopService")
+    quotas = new_quotas(200)
+    service = key("shop.v1.ShopService")
     for _ in range(20):
         quotas.acquire(service, 0)
         quotas.record_answer(service, NOT_SENT)
@@ -256,9 +261,14 @@ def test_throttle_ends_when_a_service_gains_a_participant() -> None:
 
 def test_reservation_holds_one_place_per_participant_until_released() -> None:
     """L2."""
-    quotas, freed, bank, shop = new_quotas(4), [], key("bank"), key("shop")
+    quotas = new_quotas(4)
+    freed = []
+    bank = key("bank")
+    shop = key("shop")
     quotas.on_room = lambda: freed.append(None)
-    first, second, third = QuotaReservation(quotas), QuotaReservation(quotas), QuotaReservation(quotas)
+    first = QuotaReservation(quotas)
+    second = QuotaReservation(quotas)
+    third = QuotaReservation(quotas)
     first.move((bank, shop))
     second.move((bank,))
     third.move((bank,))
@@ -281,12 +291,14 @@ def test_reservation_holds_one_place_per_participant_until_released() -> None:
 
 def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends() -> None:
     """L1, S13: either saga would fit alone, so one claim loads both."""
-    memory, size_bytes = MemoryBudget(15_000), 3_200
+    memory = MemoryBudget(15_000)
+    size_bytes = 3_200
     quotas = Quotas(EngineSettings(sweep_interval_s=3_600), SystemClock(), memory)
     queues = key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
 
     def load(place: QuotaKey):
-        share, reservation = memory.add(size_bytes), QuotaReservation(quotas)
+        share = memory.add(size_bytes)
+        reservation = QuotaReservation(quotas)
         reservation.resize(size_bytes)
         reservation.add(place)
         return share, reservation
@@ -311,7 +323,9 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
 
 def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
     """L1."""
-    backlogs, queue, other = Backlogs(SystemClock()), key("bank", "b.Bank/Pay"), key("bank", "b.Bank/Mail")
+    backlogs = Backlogs(SystemClock())
+    queue = key("bank", "b.Bank/Pay")
+    other = key("bank", "b.Bank/Mail")
     backlogs.add(queue, 5, 1)
     for places, is_whole, arrival in (([5, 6], True, other), ([7], False, other), ([], True, queue)):
         backlogs.begin_claim()

@@ -66,7 +66,8 @@ async def test_announcement_cost_does_not_grow_with_participants(bench: Bench) -
         began_s = time.perf_counter()
         await bench.registry.announce(announcement(name, files=large_files(name), services=(f"{name}.Service",)))
         times_s.append(time.perf_counter() - began_s)
-    first_s, last_s = sorted(times_s[:9])[4], sorted(times_s[-9:])[4]
+    first_s = sorted(times_s[:9])[4]
+    last_s = sorted(times_s[-9:])[4]
     assert last_s < 3 * first_s
 
 

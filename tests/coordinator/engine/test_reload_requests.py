@@ -60,7 +60,8 @@ class DelayedAbortLedger(MemoryLedger):
 
     def __init__(self) -> None:
         super().__init__()
-        self.written, self.gate = asyncio.Event(), asyncio.Event()
+        self.written = asyncio.Event()
+        self.gate = asyncio.Event()
 
     async def request_abort(
         self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
@@ -76,7 +77,8 @@ class DelayedStartLedger(MemoryLedger):
 
     def __init__(self) -> None:
         super().__init__()
-        self.written, self.gate = asyncio.Event(), asyncio.Event()
+        self.written = asyncio.Event()
+        self.gate = asyncio.Event()
 
     async def start(self, new: NewSaga) -> Started:
         started = await super().start(new)

@@ -125,7 +125,8 @@ async def test_restored_saga_only_counts_an_ignored_signal(cluster):
 @in_cluster
 async def test_budgets_keep_what_was_left(cluster, kind, call_s):
     """The backup finds the call waiting or in flight, and it needs three more attempts."""
-    delay, unfinished = timedelta(seconds=1), LOST
+    delay = timedelta(seconds=1)
+    unfinished = LOST
     if kind == "retry":
         saga = order(retry=Retry(initial_delay=delay, maximum_delay=delay, total_timeout=2 * MINUTE))
     else:

@@ -42,10 +42,13 @@ async def route(sender, order, live, *, gone=(), receipt=None, is_upgraded=False
     for each in gone:
         await first.withdraw("till", each.instance_id)
     await registry.open()
-    code, name, direction = sender.module, "Charge", Direction.ACTION
+    code = sender.module
+    name = "Charge"
+    direction = Direction.ACTION
     message = to_message(code.Order, sender.value(order), "order")
     if receipt:
-        name, direction = "CompensateCharge", Direction.COMPENSATION
+        name = "CompensateCharge"
+        direction = Direction.COMPENSATION
         both = GetMessageClass(code.till.descriptor.methods_by_name[name].input_type)
         message = both(action_request=message, action_response=to_message(code.Receipt, sender.value(receipt), ""))
     resolved = resolve(code.saga.definition())
@@ -77,7 +80,8 @@ async def route(sender, order, live, *, gone=(), receipt=None, is_upgraded=False
 )
 async def test_only_a_value_that_would_be_lost_waits(written, read, served, waiting, reason):
     sender = version(written)
-    own, other = sender.announcement("own"), version(read).announcement("other")
+    own = sender.announcement("own")
+    other = version(read).announcement("other")
     assert await route(sender, f"Order({served})", [own, other]) == ["other", "own"]
     assert await route(sender, f"Order({waiting})", [own, other]) == ["own"]
     assert reason in await route(sender, f"Order({waiting})", [other], gone=[own])
@@ -96,7 +100,8 @@ async def test_only_a_value_that_would_be_lost_waits(written, read, served, wait
 )
 async def test_every_part_of_a_call_counts(written, read, order, receipt, reason):
     sender = version(**written)
-    own, other = sender.announcement("own"), version(**read).announcement("other")
+    own = sender.announcement("own")
+    other = version(**read).announcement("other")
     assert await route(sender, order, [own, other], receipt=receipt) == ["own"]
     assert reason in await route(sender, order, [other], gone=[own], receipt=receipt)
 
@@ -106,7 +111,8 @@ async def test_mutable_model_as_a_default_waits_with_advice_that_ends_the_wait()
         return version(line=f"box: Box = {default}", sku="'a', box=Box(size=2)", is_model=True).announcement("other")
 
     sender = version(is_model=True)
-    order, gone = "Order(lines={'a': [Line()]})", [sender.announcement("own")]
+    order = "Order(lines={'a': [Line()]})"
+    gone = [sender.announcement("own")]
     assert "Field(default_factory=lambda: Model(...))" in await route(sender, order, [reader("Box(size=1)")], gone=gone)
     advised = reader("Field(default_factory=lambda: Box(size=1))")
     assert await route(sender, order, [advised], gone=gone) == ["other"]
@@ -145,7 +151,8 @@ async def test_call_waits_while_a_load_balancer_may_pick_other_code():
 
 
 async def test_renewal_without_descriptors_keeps_the_code_version():
-    sender, old = version(CURRENCY), version().announcement("old")
+    sender = version(CURRENCY)
+    old = version().announcement("old")
     assert await route(sender, JPY, [old, sender.announcement("new"), replace(old, descriptors=None)]) == ["new"]
 
 
@@ -156,13 +163,16 @@ def test_invalid_declaration_is_refused(declared):
 
 
 async def test_undoubted_versions_last_until_the_registry_changes():
-    ledger, code = MemoryLedger(), version(CURRENCY)
+    ledger = MemoryLedger()
+    code = version(CURRENCY)
     await ledger.open("n", plans=Catalog().plan)
     registry = Registry(ledger=ledger, clock=ManualClock(), telemetry=Telemetry(), lease_us=9**9)
-    router, resolved = VersionRouter(registry, has_embedded_peers=False), resolve(code.module.saga.definition())
+    router = VersionRouter(registry, has_embedded_peers=False)
+    resolved = resolve(code.module.saga.definition())
     definition = CompiledDefinition(resolved, Schema(resolved.descriptors), ledger_name="")
     given = {"step": "charge", "direction": Direction.ACTION, "method": f"{SERVICE}/Charge", "participant": "till"}
-    call, request = SimpleNamespace(**given), CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given)
+    call = SimpleNamespace(**given)
+    request = CallRequest(**dict.fromkeys(CallRequest.__struct_fields__, ()) | given)
 
     def needs_route_again():
         assert router.needs_route(call, definition)

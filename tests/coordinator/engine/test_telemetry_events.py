@@ -30,7 +30,8 @@ class Gated(MemoryLedger):
     def __init__(self, *held: str) -> None:
         super().__init__()
         self.held = held
-        self.reached, self.gate = asyncio.Event(), asyncio.Event()
+        self.reached = asyncio.Event()
+        self.gate = asyncio.Event()
 
     async def _hold(self, what: str) -> None:
         if what in self.held:

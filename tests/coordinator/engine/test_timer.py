@@ -15,7 +15,8 @@ def test_overdue_timer_is_kept_when_it_is_set_again():
     """For a time that has passed, uvloop returns a plain handle."""
 
     async def main():
-        timer, woken = WakeTimer(SystemClock()), asyncio.Event()
+        timer = WakeTimer(SystemClock())
+        woken = asyncio.Event()
         timer.time = 1
         timer.arm(2, woken.set)
         first = timer._handle

@@ -25,7 +25,9 @@ def now_s():
     return asyncio.get_running_loop().time()
 
 
-stock, bank, refunds_s = Service("later.Stock"), Service("later.Bank"), []
+stock = Service("later.Stock")
+bank = Service("later.Bank")
+refunds_s = []
 
 
 @stock.step

@@ -190,7 +190,8 @@ async def test_compensations_go_first_and_methods_take_turns(cluster):
 @in_cluster
 async def test_waiting_call_is_dropped_by_a_rollback(cluster, cause, index):
     """S4, S10."""
-    room, saga = Mailroom(0), Saga("late", input=Letter, timeout=60 * SECOND)
+    room = Mailroom(0)
+    saga = Saga("late", input=Letter, timeout=60 * SECOND)
     saga.step("send", send(Letter())).compensated_by(recall(Letter()), by_key=True)
     node = await room.join(cluster)
     saga_id = (await start(node, saga, 3 * HEAD))[index]
@@ -230,7 +231,8 @@ async def test_run_now_keeps_a_sagas_place_in_queue(cluster, saga):
 
 @in_cluster
 async def test_attempt_after_a_long_wait_has_its_whole_timeout_within_the_sagas(cluster):
-    room, saga = Mailroom(0), Saga("late", input=Letter, timeout=62 * SECOND)
+    room = Mailroom(0)
+    saga = Saga("late", input=Letter, timeout=62 * SECOND)
     saga.step("send", send(Letter()), timeout=5 * SECOND).compensated_by(recall(Letter()), by_key=True)
     node = await room.join(cluster)
     await start(node, mail(timeout=62 * SECOND), prefix="pivot")
@@ -287,13 +289,15 @@ async def test_signal_times_out_beside_a_call_that_waits(cluster):
 
 @in_cluster
 async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
-    room, hold = Mailroom(0), HoldKey(HoldScope.PARTICIPANT, "steps")
+    room = Mailroom(0)
+    hold = HoldKey(HoldScope.PARTICIPANT, "steps")
     node = await room.join(cluster)
     ids = await start(node, mail(), 2 * ROOM)
     await node.engine.commands.place_hold(hold, ACTOR)
     await asyncio.sleep(60)
     await node.engine.commands.release_hold(hold, ACTOR)
-    room.capacity, room.replies = 1, [NOT_SENT] * 20
+    room.capacity = 1
+    room.replies = [NOT_SENT] * 20
     await asyncio.sleep(20)
     assert {cluster.store.records[each].stored.version for each in ids[ROOM // 2 :]} == {1}
     room.capacity = 50
@@ -308,14 +312,19 @@ async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
 async def test_participant_restart_leaves_the_backlog_untouched(cluster, saga, successor):
     room = Mailroom(0)
     node = await room.join(cluster)
-    ids, names = await start(node, saga, 2 * ROOM), node.engine._context.directory.names
+    ids = await start(node, saga, 2 * ROOM)
+    names = node.engine._context.directory.names
     versions = {each: cluster.store.records[each].stored.version for each in ids[ROOM:]}
-    answer, node.participants.answer = node.participants.answer, lambda _: asyncio.sleep(0, NOT_SENT)
-    names["waiting.Post"], room.capacity = [], 1
+    answer = node.participants.answer
+    node.participants.answer = lambda _: asyncio.sleep(0, NOT_SENT)
+    names["waiting.Post"] = []
+    room.capacity = 1
     await asyncio.sleep(20)
     assert {each: cluster.store.records[each].stored.version for each in versions} == versions
     assert call_of(cluster, ids[0]).last_error
-    names["waiting.Post"], room.capacity, node.participants.answer = [successor], 50, answer
+    names["waiting.Post"] = [successor]
+    room.capacity = 50
+    node.participants.answer = answer
     await asyncio.sleep(30)
     assert sorted(room.received) == ids
 
@@ -356,8 +365,10 @@ async def test_claim_that_overtakes_the_reply_to_an_insert_starts_no_second_exec
     """A saga that waits is due at once, so a claim can find it. A second driver could keep its slot for ever."""
     node = await (mailroom := Mailroom(1)).join(cluster)
     await start(node, mail(), prefix="first")
-    ledger, slow_s = node.engine._context.ledger, 5 * node.engine._context.settings.sweep_interval_s
-    insert, had_executor = ledger.start, []
+    ledger = node.engine._context.ledger
+    slow_s = 5 * node.engine._context.settings.sweep_interval_s
+    insert = ledger.start
+    had_executor = []
 
     async def reply_late(new):
         started = await insert(new)

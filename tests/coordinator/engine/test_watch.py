@@ -84,7 +84,9 @@ class Watch:
 
     def __init__(self, node: RunningEngine, saga_id: SagaId = SAGA, *, known: int = 0) -> None:
         self.received: list[StoredSaga] = []
-        self._stage, self._saga_id, self._known = node, saga_id, known
+        self._stage = node
+        self._saga_id = saga_id
+        self._known = known
         self.task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
@@ -138,7 +140,8 @@ async def elsewhere(node: RunningEngine, ledger: CountingLedger, *saga_ids: Saga
 
 
 async def test_local_saga_is_streamed_without_ledger_reads() -> None:
-    ledger, gates = CountingLedger(), Gates()
+    ledger = CountingLedger()
+    gates = Gates()
     async with running_engine(ledger, answer=gates.answer) as node:
         await node.start("s")
         watch = Watch(node)
@@ -161,7 +164,8 @@ async def test_known_version_is_not_sent_again() -> None:
     gates = Gates()
     async with running_engine(CountingLedger(), answer=gates.answer) as node:
         await node.start("s")
-        known, older = Watch(node, known=1), Watch(node, known=7)
+        known = Watch(node, known=1)
+        older = Watch(node, known=7)
         await eventually(lambda: older.versions == [1], what="a different version is sent")
         gates.let("a/action", "b/action")
         for watch in (known, older):
@@ -327,7 +331,8 @@ async def test_unreadable_saga_fails_only_its_subscribers() -> None:
     ledger = CountingLedger()
     async with running_engine(ledger) as node:
         await elsewhere(node, ledger, SAGA, SagaId("other"))
-        watch, other = Watch(node), Watch(node, SagaId("other"))
+        watch = Watch(node)
+        other = Watch(node, SagaId("other"))
         wait = asyncio.create_task(node.engine.wait(SAGA, timeout_s=BOUND_S))
         await eventually(lambda: bool(watch.received and other.received), what="the snapshot")
         lose_definition_of(ledger.store, SAGA)
@@ -361,7 +366,8 @@ async def test_watch_rejects_unknown_sagas_excess_watchers_and_a_stopping_node()
 
 @pytest.mark.parametrize("known", [0, 2])
 async def test_write_during_the_snapshot_is_delivered_once(known: int) -> None:
-    gate, asked = asyncio.Event(), asyncio.Event()
+    gate = asyncio.Event()
+    asked = asyncio.Event()
 
     class Slow(CountingLedger):
         async def load(self, saga_id: SagaId) -> StoredSaga | None:

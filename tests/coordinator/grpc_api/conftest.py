@@ -100,7 +100,10 @@ def start_request(
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
     """A running API whose secrets directory is `tmp_path`."""
-    ledger, clock, catalog, node = FaultyLedger(), ManualClock(), Catalog(ledger_name="staging"), NodeId("n-1")
+    ledger = FaultyLedger()
+    clock = ManualClock()
+    catalog = Catalog(ledger_name="staging")
+    node = NodeId("n-1")
     await ledger.open(node, plans=catalog.plan)
     registry = Registry(ledger=ledger, clock=clock, telemetry=Telemetry(), lease_us=LEASE_US)
     around = ExecutionContext(

@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import Instant
 
 BOUND_S = 20
-SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+SERVING = health_pb2.HealthCheckResponse.SERVING
+NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 class BreakableLedger(MemoryLedger):
@@ -126,7 +127,8 @@ async def test_fenced_node_stops() -> None:
 async def test_new_incarnation_replaces_a_fenced_one_on_the_same_port(tmp_path: Path) -> None:
     """Covers S7, L1."""
     file = tmp_path / "ledger.db"
-    stopping, ready = asyncio.Event(), asyncio.Queue[str]()
+    stopping = asyncio.Event()
+    ready = asyncio.Queue[str]()
     serving = asyncio.create_task(
         serve(settings(ledger_url=f"sqlite:///{file}"), ready=ready.put_nowait, stopping=stopping)
     )
@@ -148,7 +150,8 @@ async def test_new_incarnation_replaces_a_fenced_one_on_the_same_port(tmp_path: 
 
 
 async def test_serve_reports_its_address_and_stops() -> None:
-    stopping, ready = asyncio.Event(), asyncio.Queue[str]()
+    stopping = asyncio.Event()
+    ready = asyncio.Queue[str]()
     serving = asyncio.create_task(serve(settings(), ready=ready.put_nowait, stopping=stopping))
     address = await ready.get()
     async with grpc.aio.insecure_channel(address) as channel:

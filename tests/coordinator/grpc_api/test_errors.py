@@ -113,7 +113,8 @@ def test_every_violation_has_its_path() -> None:
 
 
 def test_conflicts_and_retry_delays_are_in_the_details() -> None:
-    failure, retry = error_details_pb2.PreconditionFailure(), error_details_pb2.RetryInfo()
+    failure = error_details_pb2.PreconditionFailure()
+    retry = error_details_pb2.RetryInfo()
     _unpack(DescriptorConflictError(["a", "b"]), failure)
     _unpack(LedgerUnavailableError(""), retry)
     assert [each.description for each in failure.violations] == ["a", "b"]
@@ -121,7 +122,8 @@ def test_conflicts_and_retry_delays_are_in_the_details() -> None:
 
 
 def test_quota_error_names_its_limit_and_retry_delay() -> None:
-    quota, retry = error_details_pb2.QuotaFailure(), error_details_pb2.RetryInfo()
+    quota = error_details_pb2.QuotaFailure()
+    retry = error_details_pb2.RetryInfo()
     status = status_of(TooManyWatchersError(7))
     assert status.code == grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]
     assert status.details[1].Unpack(quota)

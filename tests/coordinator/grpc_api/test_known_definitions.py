@@ -22,7 +22,8 @@ pytestmark = pytest.mark.unit
 
 async def test_definition_that_was_only_compiled_is_not_found():
     """A registration is compiled before it is authorized. A refused one must not become startable."""
-    cache, refused = KnownDefinitions(ledger=await opened(MemoryStorage()), catalog=Catalog()), stored_errand()
+    cache = KnownDefinitions(ledger=await opened(MemoryStorage()), catalog=Catalog())
+    refused = stored_errand()
     cache.plans(refused)
     with pytest.raises(DefinitionNotFoundError):
         await cache.get(refused.name, refused.version)
@@ -32,7 +33,9 @@ async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
     ledger = await opened(MemoryStorage())
     newer = await ledger.put_definition(replace(DEFINITION, version="2"))
     cache = KnownDefinitions(ledger=ledger, catalog=Catalog(ledger_name="test"))
-    read, fetched, resume = ledger.get_definition, asyncio.Event(), asyncio.Event()
+    read = ledger.get_definition
+    fetched = asyncio.Event()
+    resume = asyncio.Event()
 
     async def slow_read(name, version):
         found = await read(name, version)
@@ -50,7 +53,8 @@ async def test_slow_read_does_not_cache_a_stale_default(monkeypatch):
 
 
 async def test_registration_that_fails_after_its_client_left_logs_nothing(monkeypatch):
-    ledger, reports = await opened(MemoryStorage()), []
+    ledger = await opened(MemoryStorage())
+    reports = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
 
     async def fail_late(*_, **__):

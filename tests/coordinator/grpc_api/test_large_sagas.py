@@ -54,7 +54,8 @@ async def waiting(coordinator, count):
 @pytest.fixture
 def ledgers(monkeypatch):
     """The ledgers that coordinators have opened."""
-    found, open_ledger = [], SqlLedger.open
+    found = []
+    open_ledger = SqlLedger.open
 
     async def recording(self, *arguments, **options):
         found.append(self)
@@ -87,7 +88,8 @@ async def test_loads_read_only_the_payloads_that_they_need(tmp_path, request, le
         loaded = await asyncio.gather(*(ledger.load("large") for _ in range(8)))
         requests = {id(each.request): each.request for stored in loaded for each in stored.saga.intents if each.method}
         assert [DoRequest.FromString(each).name for each in requests.values()] == [NOTE] * 9, "one copy of each"
-        outline, step = await ledger.load_outline("large"), await ledger.load_steps("large", ["s3"])
+        outline = await ledger.load_outline("large")
+        step = await ledger.load_steps("large", ["s3"])
         assert outline.saga.payload_bytes + outline.omitted_bytes == loaded[0].saga.payload_bytes
         assert outline.saga.payload_bytes < 2 * len(NOTE)
         assert tuple(step.saga.intents) == (loaded[0].saga.intents[3],)
@@ -118,7 +120,8 @@ async def measure(request: Texts) -> Texts:
 async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_path, request, monkeypatch, on_postgres):
     (keys := tmp_path / "keys").write_text(f"k {base64.b64encode(bytes(32)).decode()}")
     settings = {"ledger_url": request.getfixturevalue("postgres_ledger")} if on_postgres else {}
-    saga, text = Saga("many", input=Text, output=Texts), "t" * 999_999 + "!"
+    saga = Saga("many", input=Text, output=Texts)
+    text = "t" * 999_999 + "!"
     for name, count in (("large", 9), ("small", 1), ("tiny", 0)):
         saga.retriable(name, measure(Texts([saga.input.text] * count)))
     saga.output(Texts)(texts=[saga.input.text] * 9)
@@ -162,7 +165,9 @@ async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_p
 
 async def test_large_requests_reserve_memory_and_are_refused_beyond_a_total(monkeypatch):
     monkeypatch.setattr(message_budget, "LONGEST_STORE_S", 3_600)
-    size, finish, served = message_budget.REQUEST_CAPACITY_BYTES // 2, asyncio.Event(), []
+    size = message_budget.REQUEST_CAPACITY_BYTES // 2
+    finish = asyncio.Event()
+    served = []
     budget = message_budget.RequestBudget(5 * size)
 
     async def serve(number):
@@ -186,7 +191,9 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
     monkeypatch.setattr(message_budget, "REQUEST_CAPACITY_BYTES", 1)
     monkeypatch.setattr(message_budget, "READ_COUNT", 2)
     monkeypatch.setattr(message_budget, "LONGEST_READ_S", 3_600)
-    began, finish, size = asyncio.Event(), asyncio.Event(), message_budget.SMALL_BYTES + 1
+    began = asyncio.Event()
+    finish = asyncio.Event()
+    size = message_budget.SMALL_BYTES + 1
 
     async def start(_, request, *__, **___):
         if request.input.value:
@@ -201,7 +208,8 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
         grpc.aio.insecure_channel(coordinator.address) as channel,
         grpc.aio.insecure_channel(coordinator.address, own_connection) as other,
     ):
-        send, large = SagaServiceStub(channel).StartSaga, pb.StartSagaRequest(input={"value": bytes(size)})
+        send = SagaServiceStub(channel).StartSaga
+        large = pb.StartSagaRequest(input={"value": bytes(size)})
         burst = asyncio.gather(*(send(large) for _ in range(30)))
         await began.wait()
         await send(pb.StartSagaRequest(), metadata=[(headers.SMALL_REQUEST, "1")], timeout=30)
@@ -211,7 +219,8 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
 
 
 async def test_sdk_sends_a_burst_of_large_starts_that_the_coordinator_would_refuse_at_once(tmp_path, caplog):
-    saga, given = Saga("burst", input=ScenarioInput), ScenarioInput(note=NOTE * 2)
+    saga = Saga("burst", input=ScenarioInput)
+    given = ScenarioInput(note=NOTE * 2)
     saga.step("only", Do(name="a")).compensated_by(Undo(name="a"))
     async with serving(tmp_path, max_running_bytes=20 * len(given.note)) as coordinator:
         ends = await asyncio.gather(*(coordinator.client.run(saga, given) for _ in range(40)))
@@ -225,7 +234,8 @@ async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memo
         message_budget, "REQUEST_CAPACITY_BYTES", 1
     )  # the waiting start must have released its reservation
     monkeypatch.setattr(message_budget, "LONGEST_STORE_S", 3_600)
-    saga, given = copies(0), ScenarioInput(note=NOTE * 2)
+    saga = copies(0)
+    given = ScenarioInput(note=NOTE * 2)
     async with serving(tmp_path) as coordinator, grpc.aio.insecure_channel(coordinator.address) as channel:
         handle = await coordinator.client.start(saga, given)
         version = (await coordinator.client.get(handle.saga_id)).definition_version
@@ -240,7 +250,8 @@ async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memo
 
 
 async def test_page_loads_few_more_sagas_than_it_returns(tmp_path, monkeypatch):
-    counts, list_sagas = [], SqlLedger.list_sagas
+    counts = []
+    list_sagas = SqlLedger.list_sagas
 
     async def counting(*arguments, **options):
         counts.append(len((page := await list_sagas(*arguments, **options)).sagas))
@@ -248,14 +259,16 @@ async def test_page_loads_few_more_sagas_than_it_returns(tmp_path, monkeypatch):
 
     monkeypatch.setattr(SqlLedger, "list_sagas", counting)
     async with serving(tmp_path) as coordinator:
-        saga, given = copies(0), ScenarioInput(note=NOTE * 6)
+        saga = copies(0)
+        given = ScenarioInput(note=NOTE * 6)
         started = [(await coordinator.client.start(saga, given)).saga_id for _ in range(5)]
         assert [each.saga_id async for each in coordinator.client.list()] == started[::-1]
     assert counts == [2, 2, 1]
 
 
 async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, monkeypatch):
-    encoders, create = [], SagaEncoder.__init__
+    encoders = []
+    create = SagaEncoder.__init__
 
     def recording(self, *arguments, **options):
         whole = saga_with_rows(*arguments, ledger_name=options["ledger_name"])
@@ -280,8 +293,10 @@ async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, m
 
 
 async def test_large_responses_reserve_memory(monkeypatch):
-    budget, size = message_budget.MessageBudget(), message_budget.CAPACITY_BYTES // 4
-    active, peak = [], 0
+    budget = message_budget.MessageBudget()
+    size = message_budget.CAPACITY_BYTES // 4
+    active = []
+    peak = 0
 
     async def respond(size_bytes):
         nonlocal peak
@@ -302,7 +317,9 @@ async def test_large_responses_reserve_memory(monkeypatch):
 @pytest.mark.parametrize(("predates_limit", "outcome"), [(True, Committed), (False, Compensated)])
 async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit, outcome):
     """S12."""
-    path, saga, given = tmp_path / "old.db", copies(12, waits_first=True), ScenarioInput(note=NOTE)
+    path = tmp_path / "old.db"
+    saga = copies(12, waits_first=True)
+    given = ScenarioInput(note=NOTE)
     async with serving(tmp_path, ledger_url=f"sqlite:///{path}") as coordinator:
         await coordinator.client.start(saga, given, saga_id="old")
     if predates_limit:

@@ -83,7 +83,8 @@ async def test_participant_filter_matches_by_name_or_service(served: Served) -> 
     changed.steps[0].participant = "solo"
     await start(served, "s-1", name="named")
     await start(served, "s-2", name="open")
-    by_solo, by_steps = pb.ListSagasRequest(participant="solo"), pb.ListSagasRequest(participant="steps")
+    by_solo = pb.ListSagasRequest(participant="solo")
+    by_steps = pb.ListSagasRequest(participant="steps")
     assert await listed(served, by_solo) == ["s-1"]
     assert await listed(served, by_steps) == []
     await served.announce()

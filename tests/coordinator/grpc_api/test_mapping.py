@@ -23,7 +23,8 @@ def test_saga_with_intents_and_dead_letters() -> None:
     definition = compiled_errand()
     message = saga_with_rows(failed_saga(definition), definition, ledger_name="staging")
     action, undo = message.intents
-    sent, answered = scenario_pb2.DoRequest(), scenario_pb2.DoResponse()
+    sent = scenario_pb2.DoRequest()
+    answered = scenario_pb2.DoResponse()
     assert action.request.Unpack(sent)
     assert sent.name == "a"
     assert sent.amount == 7

@@ -35,7 +35,8 @@ async def failing(served: Served, saga_id: str = "s-1") -> str:
 
 
 async def test_every_invalid_field_is_reported(served: Served) -> None:
-    long, huge = "x" * 600, AnyMessage(type_url="a.b/c.D", value=bytes(PAYLOAD_LIMIT_BYTES + 1))
+    long = "x" * 600
+    huge = AnyMessage(type_url="a.b/c.D", value=bytes(PAYLOAD_LIMIT_BYTES + 1))
     resolving = pb.ResolveDeadLetterRequest(dead_letter_id="x" * 300, reason=long, claimed_actor=long, response=huge)
     refusal = await refused(served.operator.ResolveDeadLetter(resolving))
     assert refusal.code == Code.INVALID_ARGUMENT

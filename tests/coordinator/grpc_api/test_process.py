@@ -81,7 +81,8 @@ async def startup_errors(running: Running) -> list[str]:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signals_exit_with_code_zero(tmp_path: Path, number: signal.Signals) -> None:
     """The coordinator runs in a new interpreter, as it does for a user."""
-    command, pipe = [sys.executable, "-m", "amends_coordinator"], subprocess.PIPE
+    command = [sys.executable, "-m", "amends_coordinator"]
+    pipe = subprocess.PIPE
     with spawn(command, cwd=tmp_path, env=environment(AMENDS_PROT="1"), stdout=pipe, stderr=pipe, text=True) as running:
         assert running.stdout is not None
         assert running.stdout.readline().startswith(READY), running.communicate(timeout=BOUND_S)

@@ -57,7 +57,8 @@ async def test_registering_known_content_keeps_the_default_version(served: Serve
 
 
 async def test_registering_old_content_after_restart_keeps_the_default(served: Served) -> None:
-    first, second = errand(), errand()
+    first = errand()
+    second = errand()
     second.timeout.CopyFrom(Duration(seconds=5))
     newest = ""
     for created_s, written in enumerate((first, second)):
@@ -242,7 +243,8 @@ async def test_equal_inputs_may_differ_in_encoding(served: Served) -> None:
     await served.register()
     await served.sagas.StartSaga(start_request())
     request = start_request()
-    name, amount = b"\x0a\x01a", b"\x10\x0a"
+    name = b"\x0a\x01a"
+    amount = b"\x10\x0a"
     assert request.input.value == name + amount
     request.input.value = amount + name
     assert not (await served.sagas.StartSaga(request)).started

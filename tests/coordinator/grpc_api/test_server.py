@@ -107,7 +107,8 @@ async def health(served: Served, service: str) -> int:
 async def test_health_of_the_process_and_each_service(served: Served) -> None:
     ready = ["", "readiness", *(service.full_name for service in PUBLIC_SERVICES)]
     parts = ["liveness", "ledger", "sweeper"]
-    serving, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+    serving = health_pb2.HealthCheckResponse.SERVING
+    not_serving = health_pb2.HealthCheckResponse.NOT_SERVING
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
     await served.api.health.update(ledger=False)
     assert {await health(served, name) for name in ready} == {not_serving}
@@ -244,7 +245,8 @@ async def test_faulty_handler_never_ends_as_ok(method: str, fault: str) -> None:
             raise LedgerUnavailableError("late")
         return b""
 
-    boundary, name = RequestBoundary(RequestTracker(), Telemetry()), f"{SAGA_SERVICE.full_name}/{method}"
+    boundary = RequestBoundary(RequestTracker(), Telemetry())
+    name = f"{SAGA_SERVICE.full_name}/{method}"
     handlers = service_handler(SAGA_SERVICE, SimpleNamespace(**{method: handle}), boundary)
     handler = handlers.service(SimpleNamespace(method=f"/{name}"))
     if name in PAYLOAD_METHODS:

@@ -35,10 +35,12 @@ async def fetch(stub, payload):
     omitted = saga_pb2.OmittedPayload()
     if not payload.Unpack(omitted):
         return payload.value
-    data, offset = b"", 0
+    data = b""
+    offset = 0
     while not data or offset:
         part = await stub.GetSagaPayload(pb.GetSagaPayloadRequest(saga_id="s-1", name=omitted.name, offset=offset))
-        data, offset = data + part.payload.value + part.chunk, part.next_offset
+        data = data + part.payload.value + part.chunk
+        offset = part.next_offset
     assert len(data) == omitted.size_bytes
     return data
 
@@ -102,7 +104,8 @@ async def test_page_cut_by_size_continues_with_the_next_item(served, monkeypatch
     monkeypatch.setattr(response_size, "CHUNK_BYTES", 1)
     for name in "abc":
         await served.registry.RegisterParticipant(announcement(name, f"127.0.0.1:{served.port}"))
-    pages, token = [], ""
+    pages = []
+    token = ""
     while not pages or token:
         page = await served.registry.ListParticipants(registry_service_pb2.ListParticipantsRequest(page_token=token))
         pages.append([each.name for each in page.participants])

@@ -89,7 +89,8 @@ async def test_call_without_a_request_fails_at_once_and_an_oversized_one_keeps_i
 
 
 async def test_signal_has_the_time_at_which_its_call_arrived(tmp_path, monkeypatch):
-    ages_s, signal = [], CommandRunner.signal
+    ages_s = []
+    signal = CommandRunner.signal
 
     async def recording(runner, *arguments, arrival_time, **options):
         ages_s.append((runner._context.clock.now() - arrival_time) / 1e6)
@@ -111,8 +112,11 @@ READS = {
 
 @pytest.mark.parametrize("kind", READS)
 async def test_queued_reads_do_not_each_keep_their_saga(tmp_path, monkeypatch, kind):
-    queued, has_room, reserve = [], asyncio.Event(), MessageBudget.reserve
-    given, ids = ScenarioInput(note=NOTE * 2), [f"queued-{kind}-{number}" for number in range(3)]
+    queued = []
+    has_room = asyncio.Event()
+    reserve = MessageBudget.reserve
+    given = ScenarioInput(note=NOTE * 2)
+    ids = [f"queued-{kind}-{number}" for number in range(3)]
 
     async def blocked(budget, size_bytes):
         queued.append(size_bytes)
@@ -133,7 +137,8 @@ async def test_queued_reads_do_not_each_keep_their_saga(tmp_path, monkeypatch, k
 
 async def test_watch_that_is_still_sending_drops_a_newer_version_and_loads_it_later(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "KEPT_SAGA_COUNT", 0)
-    hubs, subscribe = [], watch.WatchHub.subscribe
+    hubs = []
+    subscribe = watch.WatchHub.subscribe
     monkeypatch.setattr(watch.WatchHub, "subscribe", lambda hub, *a, **k: hubs.append(hub) or subscribe(hub, *a, **k))
     async with in_process_coordinator(tmp_path) as coordinator:
         handle = await coordinator.client.start(copies(0), ScenarioInput(note=NOTE), saga_id="changed")

@@ -112,7 +112,9 @@ async def test_full_frame_of_starts_is_stored_and_answered(stream: Stream, serve
 
 async def test_full_frame_yields_to_other_tasks(stream: Stream, served: Served) -> None:
     """Covers L2."""
-    loop, seen, most = asyncio.get_running_loop(), 0, 0
+    loop = asyncio.get_running_loop()
+    seen = 0
+    most = 0
 
     def look() -> None:
         nonlocal seen, most
@@ -176,7 +178,8 @@ async def test_ledger_outage_fails_only_the_affected_start(stream: Stream, serve
 
 async def test_each_start_has_its_own_trace_context(stream: Stream, served: Served) -> None:
     first = start(1, start_request("s-1"))
-    first.traceparent, first.tracestate = f"00-{0xAF:032x}-{0x7:016x}-01", "k=v"
+    first.traceparent = f"00-{0xAF:032x}-{0x7:016x}-01"
+    first.tracestate = "k=v"
     second = start(2, start_request("s-2"))
     second.traceparent = "nonsense"
     await stream.send(first, second)

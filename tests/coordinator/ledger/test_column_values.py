@@ -19,7 +19,8 @@ from amends_coordinator.ledger.sql.instants import InstantType, instant_to_text,
 
 pytestmark = pytest.mark.unit
 
-EARLIEST, LATEST = -62_135_596_800_000_000, 253_402_300_799_999_999
+EARLIEST = -62_135_596_800_000_000
+LATEST = 253_402_300_799_999_999
 instants = st.integers(EARLIEST, LATEST).map(Instant)
 
 
@@ -43,7 +44,8 @@ def test_an_instant_beyond_the_calendar_is_refused(beyond: int) -> None:
 @given(instants)
 def test_instants_round_trip_through_datetime(instant: Instant) -> None:
     make_dialect: Any = postgresql.dialect  # SQLAlchemy left it without types
-    column, dialect = InstantType(), make_dialect()
+    column = InstantType()
+    dialect = make_dialect()
     bound = column.process_bind_param(instant, dialect)
     assert bound is not None
     assert bound.utcoffset() is not None

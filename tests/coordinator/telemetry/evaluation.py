@@ -34,10 +34,12 @@ async def observe(port: int, *, patience_s: float = 0) -> dict[str, str]:
     further ones within `patience_s`, which lets healthy work on a slow machine finish.
     """
     await _let_run(GAP_S / 2)  # the gauges are refreshed in the background
-    page, end_s = await scrape(port), time.monotonic() + patience_s
+    page = await scrape(port)
+    end_s = time.monotonic() + patience_s
     growing = {key for key in page if key[0].endswith(("_age_seconds", "_lag_seconds"))}
     while True:
-        before, began_s = page, time.monotonic()
+        before = page
+        began_s = time.monotonic()
         await _let_run(GAP_S)
         elapsed_s = time.monotonic() - began_s
         page = await scrape(port)
@@ -55,7 +57,8 @@ async def observe(port: int, *, patience_s: float = 0) -> dict[str, str]:
 
 async def _let_run(duration_s: float) -> None:
     """Let time pass in several steps, so that the coordinator runs even if the machine stalls."""
-    end_s, step_count = time.monotonic() + duration_s, 0
+    end_s = time.monotonic() + duration_s
+    step_count = 0
     while time.monotonic() < end_s or step_count < 8:
         await pause()
         step_count += 1

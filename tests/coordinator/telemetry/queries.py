@@ -50,7 +50,8 @@ def alerts(text: str) -> list[Alert]:
     found: list[Alert] = []
     recorded = {rule["name"]: _expression(rule["body"]) for rule in _RECORD.finditer(text)}
     for rule in _ALERT.finditer(text):
-        expression, runbook = _expression(rule["body"]), _RUNBOOK.search(rule["body"])
+        expression = _expression(rule["body"])
+        runbook = _RUNBOOK.search(rule["body"])
         assert runbook is not None, f"{rule['name']} has no runbook"
         for name in reversed(recorded):
             expression = expression.replace(name, f"({recorded[name]})")

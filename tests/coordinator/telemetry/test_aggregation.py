@@ -17,7 +17,9 @@ BOUNDS = (1, 5, 10)
 
 
 def collect_twice(*, locally):
-    local, numbers, points = aggregation.LocalAggregates(), random.Random(1), []
+    local = aggregation.LocalAggregates()
+    numbers = random.Random(1)
+    points = []
     exported = []
     exporter = ConsoleMetricExporter(io.StringIO(), formatter=lambda data: exported.append(data) or "")
     reader = PeriodicExportingMetricReader(local.exporter(exporter) if locally else exporter, math.inf)
@@ -25,7 +27,8 @@ def collect_twice(*, locally):
     add = meter.create_counter("counter").add
     record = meter.create_histogram("histogram", explicit_bucket_boundaries_advisory=BOUNDS).record
     if locally:
-        add, record = local.wrap("counter", add), local.wrap("histogram", record, BOUNDS)
+        add = local.wrap("counter", add)
+        record = local.wrap("histogram", record, BOUNDS)
     for _ in range(2):
         for _ in range(200):
             labels = numbers.choice([{}, {"a": "1", "b": "2"}, {"b": "2", "a": "1"}, {"a": "2"}])

@@ -147,7 +147,8 @@ def _metric(series: str) -> str:
 
 def test_every_alert_has_a_runbook() -> None:
     """Alerts and runbooks match one to one, and each runbook has a command to run."""
-    rules, pages = alerts(ALERTS.read_text("utf-8")), runbooks()
+    rules = alerts(ALERTS.read_text("utf-8"))
+    pages = runbooks()
     assert [rule.name for rule in rules] == [page.name for page in pages]
     for rule, page in zip(rules, pages, strict=True):
         assert rule.runbook == f"docs/guides/alerts.md#{rule.name.lower()}"

@@ -37,7 +37,8 @@ def sent_attempts(spans: list[Span]) -> list[str]:
     numbers: Counter[str] = Counter()
     found: list[str] = []
     for attempt in attempts_of(spans):
-        side, outcome = attempt.split("#")[0], attempt.split(" ")[1]
+        side = attempt.split("#")[0]
+        outcome = attempt.split(" ")[1]
         if outcome != "not_sent":
             numbers[side] += 1
             found.append(f"{side}#{numbers[side]} {outcome}")

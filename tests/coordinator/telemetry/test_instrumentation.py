@@ -70,7 +70,8 @@ def put_back(item: Item, taken: Item | None) -> None:
 
 class Application:
     def __init__(self):
-        self.exporter, self.provider = InMemorySpanExporter(), TracerProvider()
+        self.exporter = InMemorySpanExporter()
+        self.provider = TracerProvider()
         self.provider.add_span_processor(SimpleSpanProcessor(self.exporter))
         self.tracer = self.provider.get_tracer("test")
         self.span = self.tracer.start_as_current_span

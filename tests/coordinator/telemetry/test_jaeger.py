@@ -44,7 +44,8 @@ async def jaeger(folder: Path, name: str, configuration: str) -> AsyncGenerator[
     program = os.environ.get("AMENDS_JAEGER") or shutil.which(PROGRAM) or shutil.which("jaeger")
     if program is None:
         pytest.skip(NOT_TESTED)
-    file, log = folder / f"{name}.yaml", folder / f"{name}.log"
+    file = folder / f"{name}.yaml"
+    log = folder / f"{name}.log"
     file.write_text(configuration)
     with log.open("wb") as output:
         async with spawn_async(program, "--config", str(file), *QUIET, stdout=output, stderr=output) as process:

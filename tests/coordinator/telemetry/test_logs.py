@@ -55,7 +55,8 @@ class OwnThreadStream(io.StringIO):
 def out() -> Iterator[io.StringIO]:
     """The test's own log lines. Logging is global, and the threads and finalizers of earlier tests log too."""
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     gc.disable()
     yield OwnThreadStream()
     gc.enable()

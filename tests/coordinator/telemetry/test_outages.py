@@ -43,7 +43,8 @@ from tests.support.waiting import eventually, pause
 
 pytestmark = [pytest.mark.telemetry, pytest.mark.slow, needs_promtool]
 
-DAY, INPUT = timedelta(days=1), ScenarioInput(amount=1)
+DAY = timedelta(days=1)
+INPUT = ScenarioInput(amount=1)
 SHORT = timedelta(milliseconds=50)
 FOR_EVER = Retry(initial_delay=SHORT, maximum_delay=SHORT, total_timeout=DAY / 2, maximum_refusal_count=1_000)
 PATIENT = steps("a", "b", retry=FOR_EVER, undo_retry=FOR_EVER, timeout=DAY)
@@ -322,7 +323,9 @@ async def test_stuck_sweeper(tmp_path, monkeypatch):
 
 
 async def test_draining_node_fires_nothing(tmp_path):
-    port, stopping, ready = free_port(), asyncio.Event(), []
+    port = free_port()
+    stopping = asyncio.Event()
+    ready = []
     settings = QUICK | {"ledger_url": "memory:", "port": 0, "prometheus_port": port, "stop_grace_s": 60}
     serving = asyncio.create_task(serve(Settings.load(**settings), ready=ready.append, stopping=stopping))
     await eventually(lambda: ready, what="the coordinator listens")

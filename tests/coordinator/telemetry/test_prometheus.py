@@ -126,7 +126,8 @@ async def test_lone_node_counts_a_killed_predecessor_but_not_a_stopped_one(tmp_p
 
 @pytest.mark.exhaustive
 async def test_draining_node_keeps_its_metrics_current(tmp_path: Path, postgres_ledger: str) -> None:
-    port, node = free_port(), AsyncExitStack()
+    port = free_port()
+    node = AsyncExitStack()
     given = {"ledger_url": postgres_ledger, "stop_grace_s": 60, **settings(port)}
     async with node:
         async with raw_steps() as participant:

@@ -6,7 +6,8 @@ from amends_coordinator.logger import get_logger, standard_logging
 
 
 def test_fields_and_errors_reach_the_standard_logger(caplog):
-    log, error = get_logger("test"), ValueError("planted")
+    log = get_logger("test")
+    error = ValueError("planted")
     with standard_logging(), caplog.at_level(logging.INFO, "amends.coordinator"):
         assert not log.is_enabled_for(logging.DEBUG)
         log.debug("hidden")

@@ -108,7 +108,8 @@ async def test_failed_saga_is_exported_at_ratio_zero(sink: Receiver, tmp_path: P
 async def test_caller_context_sets_parent_and_sampling(
     sink: Receiver, tmp_path: Path, flags: str, *, is_seen: bool
 ) -> None:
-    trace_id, parent_id = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+    trace_id = "0af7651916cd43dd8448eb211c80319c"
+    parent_id = "b7ad6b7169203331"
     async with (
         in_process_coordinator(tmp_path, **settings(sink, trace_ratio=0.0)) as coordinator,
         raw_steps() as participant,

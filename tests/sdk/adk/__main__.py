@@ -15,7 +15,8 @@ def main():
     parser.add_argument("--seeds", type=int, default=1_000, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seed", type=int, help="replay one seed, and print its tree and events")
-    options, totals = parser.parse_args(), Counter()
+    options = parser.parse_args()
+    totals = Counter()
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     gc.freeze()  # Otherwise each full collection scans all the imported modules.
     for seed in seeds:

@@ -153,7 +153,8 @@ class Continuing(Custom):
     async def _run_async_impl(self, ctx):
         world = WORLD[-1]
         for part in (f"{self.name}_first", *self.sub_agents, self.name):
-            name, is_paused = f"{part}_own" if isinstance(part, str) else part.name, False
+            name = f"{part}_own" if isinstance(part, str) else part.name
+            is_paused = False
             if name in world.database:
                 world.skip(name)
                 continue
@@ -183,7 +184,9 @@ class Looping(Custom):
     continues: bool
 
     async def _run_async_impl(self, ctx):
-        world, child, way = WORLD[-1], self.sub_agents[0], int(self.name[-1]) % 7
+        world = WORLD[-1]
+        child = self.sub_agents[0]
+        way = int(self.name[-1]) % 7
         world.start(self.name, hides_items=way > 3)
         for position, item in enumerate([f"{self.name}_a", f"{self.name}_b"]):
             if item in world.database:
@@ -227,7 +230,8 @@ class Unclear(Custom):
     node: Any
 
     async def _run_async_impl(self, ctx):
-        world, kind = WORLD[-1], self.node.kind
+        world = WORLD[-1]
+        kind = self.node.kind
         world.start(self.name, hides_items=True)
         is_from_top = kind == "changing" or (kind.startswith("equal") and world.case.resume == "rerun")
         queue = world.queues.setdefault(self.name, [job_of(self.node, item) for item in ITEMS])
@@ -260,7 +264,8 @@ def unclear(world, node):
     def fill(tool, args, tool_context):
         args["name"] = world.items[node.name]
 
-    name, kind = f"{node.name}_child", node.kind
+    name = f"{node.name}_child"
+    kind = node.kind
     if kind in ("equal_stage", "queue"):
         child = saga_stage(
             work, name=name, request=lambda _: Job(world.queues[node.name].pop(0) if kind == "queue" else node.name)
@@ -291,7 +296,10 @@ class Model(BaseLlm):
 
     def position(self):
         """Return how many turns of this agent have ended, and how many responses it has given in the current one."""
-        context, ended, responses, seen = self.context, 0, 0, set()
+        context = self.context
+        ended = 0
+        responses = 0
+        seen = set()
         for event in context.session.events:
             if event.author != self.node.name or event.branch != context.branch or event.id in seen:
                 continue
@@ -300,7 +308,8 @@ class Model(BaseLlm):
             responses += is_response and not event.custom_metadata.get("waiting")
             is_end = event.actions.end_of_agent or (responses > self.last() and not self.world.resumes(context))
             if is_end and "@" not in (context.branch or "").rpartition(".")[2]:  # Such a branch has one turn.
-                ended, responses = ended + (responses > 0 and REPEATED not in (event.custom_metadata or {})), 0
+                ended = ended + (responses > 0 and REPEATED not in (event.custom_metadata or {}))
+                responses = 0
         return ended, responses
 
     def last(self):
@@ -309,12 +318,14 @@ class Model(BaseLlm):
     async def generate_content_async(self, llm_request, stream=False):
         await self.world.think(self.node.name, self.context)
         ended, responses = self.position()
-        turn, metadata = self.node.turns[responses] if responses < len(self.node.turns) else [], {"scripted": True}
+        turn = self.node.turns[responses] if responses < len(self.node.turns) else []
+        metadata = {"scripted": True}
         remembered = str([part.function_call for each in llm_request.contents for part in each.parts or []])
         for call in (call for earlier in self.node.turns[:responses] for call in earlier if call.kind == "work"):
             self.world.check(call.name in remembered, f"{self.node.name} has forgotten {call.name}")
         if self.world.is_waiting(self.node.name):
-            parts, metadata = [types.Part(text="Waiting.")], {"scripted": True, "waiting": True}
+            parts = [types.Part(text="Waiting.")]
+            metadata = {"scripted": True, "waiting": True}
         elif any(each.kind == "model_error" for each in turn):
             yield LlmResponse(error_code="SAFETY")
             return
@@ -336,12 +347,15 @@ class Model(BaseLlm):
         yield LlmResponse(content=types.ModelContent(parts), usage_metadata=usage, custom_metadata=metadata)
 
     def call(self, call, tag, number):
-        tool, arguments = TOOLS.get(call.kind, call.kind), {"name": call.name, "tag": tag}
+        tool = TOOLS.get(call.kind, call.kind)
+        arguments = {"name": call.name, "tag": tag}
         if call.kind == "transfer":
-            tool, arguments = "transfer_to_agent", {"agent_name": call.agent.name}
+            tool = "transfer_to_agent"
+            arguments = {"agent_name": call.agent.name}
             self.world.tags[call.agent.name] = self.world.tag(self.node.name, self.context)
         elif call.agent:
-            tool, arguments = call.agent.name, {"request": tag}
+            tool = call.agent.name
+            arguments = {"request": tag}
         elif call.kind in ("reject", "swallowed"):
             arguments["tag"] = "rejected"
         elif call.kind == "abort":

@@ -93,7 +93,8 @@ class Model(ScriptedModel):
     async def generate_content_async(self, llm_request, stream=False):
         self.requests.append(llm_request.model_dump_json(include={"contents", "config"}, fallback=str))
         together = self.calls.pop(0) if self.calls and isinstance(self.calls[0], list) else None
-        calls, self.calls = self.calls, [] if together else self.calls
+        calls = self.calls
+        self.calls = [] if together else self.calls
         async for response in super().generate_content_async(llm_request):
             self.calls = calls
             if together:
@@ -118,7 +119,11 @@ class Chat:
     """One session. Each message goes to a new process, which shares only the agents' scripts with the last."""
 
     def __init__(self, rehearsal):
-        self.rehearsal, self.events, self.plugins, self._sequences, self._store = rehearsal, [], [], [], {}
+        self.rehearsal = rehearsal
+        self.events = []
+        self.plugins = []
+        self._sequences = []
+        self._store = {}
 
     @property
     def state(self):
@@ -129,7 +134,8 @@ class Chat:
         return self._sequences[-1]
 
     async def start(self, root, resumable=False, **options):
-        self.root, self.resumable = root, resumable
+        self.root = root
+        self.resumable = resumable
         return await self.send("go", **options)
 
     def kill(self):

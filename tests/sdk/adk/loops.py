@@ -65,7 +65,8 @@ async def may_crash(item):
 
 def looping(child, current, *, gives="item", midway=False, orders=("abc",), forwards=lambda event: True, extra=dict):
     """Return an agent that runs `child` for each item. It writes the item, its position or nothing to the state."""
-    done, starts = set(), list(orders)
+    done = set()
+    starts = list(orders)
 
     class Loop(BaseAgent):
         async def _run_async_impl(self, ctx):

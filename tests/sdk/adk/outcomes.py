@@ -2,7 +2,8 @@
 
 from tests.sdk.adk.chat import effects
 
-COMMITTED, UNPROVEN = ("committed", ""), ("unproven", "")
+COMMITTED = ("committed", "")
+UNPROVEN = ("unproven", "")
 
 
 def is_rolled_back(outcome):

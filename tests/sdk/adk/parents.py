@@ -22,7 +22,8 @@ def order(chat, read=lambda state: state["item"], **options):
 
 async def finish(chat, root, **options):
     """Start the app, resume it after a crash, and approve each question once."""
-    outcome, answered = await chat.start(root, True, **options), 0
+    outcome = await chat.start(root, True, **options)
+    answered = 0
     for _ in range(8):
         if chat.process.dead:
             outcome = await chat.resume()

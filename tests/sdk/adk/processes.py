@@ -36,7 +36,8 @@ class KillableSessions(InMemorySessionService):
 
     def __init__(self, store):
         super().__init__()
-        self.sessions, self.user_state = store, store.setdefault("user state", {})
+        self.sessions = store
+        self.user_state = store.setdefault("user state", {})
         self.seen = {}
         """How many events each session had when this process first read it or last wrote to it."""
 
@@ -62,9 +63,12 @@ class Process:
     """One run of an app. After `kill`, nothing that it does reaches the coordinator or the session."""
 
     def __init__(self, rehearsal, store, lag_s=0):
-        self.client, self.sessions, self.task = SagaClient("rehearsal:1"), KillableSessions(store), None
+        self.client = SagaClient("rehearsal:1")
+        self.sessions = KillableSessions(store)
+        self.task = None
         self._transport = KillableTransport("rehearsal:1", rehearsal.client._timeouts, channel=rehearsal.channel)
-        self.client._transport, self._transport.lag_s = self._transport, lag_s
+        self.client._transport = self._transport
+        self._transport.lag_s = lag_s
 
     @property
     def dead(self):

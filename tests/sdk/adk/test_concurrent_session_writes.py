@@ -34,7 +34,8 @@ def service(tmp_path):
 
 
 async def test_concurrent_writes_are_no_conflict(service):
-    session, events = await service.create_session(**IDS), [Event(author=f"a{number}") for number in range(8)]
+    session = await service.create_session(**IDS)
+    events = [Event(author=f"a{number}") for number in range(8)]
     await asyncio.gather(*(service.append_event(session=session, event=each) for each in events))
     assert len((await service.get_session(**IDS)).events) == len(events)
 

@@ -74,7 +74,8 @@ def own_tool(name, *steps):
 
     async def tool() -> None:
         for step in steps:
-            method, job = note if "log" in step else work, Job("rejected" if step.endswith("!") else step)
+            method = note if "log" in step else work
+            job = Job("rejected" if step.endswith("!") else step)
             with suppress(StepRejected):
                 if "~" in step:
                     async with current_saga().effect(step.rstrip("!~"), compensation=method) as effect:
@@ -217,7 +218,8 @@ async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, cap
 @pytest.mark.usefixtures("unchecked")
 @with_chat
 async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
-    loop, has_run = asyncio.get_running_loop(), threading.Event()
+    loop = asyncio.get_running_loop()
+    has_run = threading.Event()
 
     async def probe():
         loop.call_soon_threadsafe(has_run.set)

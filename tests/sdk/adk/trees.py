@@ -56,16 +56,20 @@ class Case:
 
 class Generator:
     def __init__(self, random):
-        self.random, self.numbers = random, count()
-        self.place, self.resumable = random.choice(PLACES), random.random() < 0.9
-        self.failures_left, self.must_fail = int(random.random() < 0.25), False
+        self.random = random
+        self.numbers = count()
+        self.place = random.choice(PLACES)
+        self.resumable = random.random() < 0.9
+        self.failures_left = int(random.random() < 0.25)
+        self.must_fail = False
 
     def case(self, seed):
         tree = Node("sequence", "order", [self.node(2) for _ in range(self.random.randint(1, 3))])
         if seed % 3 == 2:
             kind = UNCLEAR[seed // 3 % len(UNCLEAR)]
             tree.children.insert(0, Node(kind, self.name(kind)))
-        streaming, reuses_ids = self.random.random() < 0.2, self.random.random() < 0.3
+        streaming = self.random.random() < 0.2
+        reuses_ids = self.random.random() < 0.3
         return Case(
             tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail, self.random.choice([True, "rerun"])
         )
@@ -84,20 +88,24 @@ class Generator:
             return self.model(depth, looped, delegated)
         node = Node(kind, self.name(kind))
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
-            node.iterations, node.exits = 2, not looped and self.random.random() < 0.5
+            node.iterations = 2
+            node.exits = not looped and self.random.random() < 0.5
         if kind in LOOPING:
             group = self.random.choice(["", "", "", "sequential", "parallel", "loop"])
             models = [self.model(depth - 1, True, delegated, transfers=False) for _ in range(1 + bool(group))]
-            node.iterations, node.children = 2, [Node(group, self.name(group), models)] if group else models
+            node.iterations = 2
+            node.children = [Node(group, self.name(group), models)] if group else models
         if kind in (*CONTAINERS, *RESTARTING):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]
         return node
 
     def model(self, depth, looped, delegated, transfers=True):
-        node, random = Node("model", self.name("model")), self.random
+        node = Node("model", self.name("model"))
+        random = self.random
         for _ in range(random.randint(1, 2)):
-            must_fail, turn = self.must_fail, []
+            must_fail = self.must_fail
+            turn = []
             for _ in range(random.choice([1, 1, 2, 3])):
                 self.must_fail = False
                 turn.append(self.call(depth, looped, delegated))
@@ -119,7 +127,8 @@ class Generator:
         return node
 
     def call(self, depth, looped, delegated):
-        random, name = self.random, self.name("call")
+        random = self.random
+        name = self.name("call")
         if self.failures_left and random.random() < 0.15:
             self.failures_left -= 1
             return Call(random.choice([each for each in FAILURES if each != "escalate" or not looped]), name)

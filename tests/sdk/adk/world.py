@@ -48,16 +48,29 @@ class World:
     def __init__(self, seed):
         self.random = random.Random(seed)
         self.case = Generator(self.random).case(seed)
-        self.store, self.process, self.log, self.problems = {}, None, [], []
-        self.effects, self.mails, self.tags, self.items = {}, {}, {}, {}
-        self.database, self.checkpoints, self.started, self.queues = set(), set(), set(), {}
-        self.hidden, self.kept, self.turns = set(), set(), {}
+        self.store = {}
+        self.process = None
+        self.log = []
+        self.problems = []
+        self.effects = {}
+        self.mails = {}
+        self.tags = {}
+        self.items = {}
+        self.database = set()
+        self.checkpoints = set()
+        self.started = set()
+        self.queues = {}
+        self.hidden = set()
+        self.kept = set()
+        self.turns = {}
         self.doubts = set()
         """What has happened that allows an unproven commit."""
-        self.finished, self.counts = Counter(), Counter()
+        self.finished = Counter()
+        self.counts = Counter()
         self.kills_left = self.random.choice([0, 1, 2, 4])
         self.kill_chance = self.random.choice([0.01, 0.03, 0.1])
-        self.is_fickle, self.declines = self.random.random() < 0.3, self.random.random() < 0.1
+        self.is_fickle = self.random.random() < 0.3
+        self.declines = self.random.random() < 0.1
         self.excuses = {"planted failure"} if self.case.must_fail else set()
         """What has happened that allows a rollback."""
         self.delegated = {
@@ -136,7 +149,8 @@ class World:
             self.doubts.add("an undeclared custom agent missed the earlier results of an unfinished turn")
 
     def has_unfinished_results(self, node):
-        names, found = {each.name for each, _ in walk(node)}, False
+        names = {each.name for each, _ in walk(node)}
+        found = False
         for event in self.events():
             if event.author == node.name and event.actions.end_of_agent:
                 found = False
@@ -168,7 +182,8 @@ class World:
     def iteration(self, name, item, ended, responses):
         """Return what a model works on. Outside a `LoopAgent`, it makes the same calls if its turn runs again."""
         is_looped = any(each.name == name and times > 1 for each, times in walk(self.case.tree))
-        item, is_rerun = item or (ended if is_looped else 0), (found := CURRENT.get()) and found.restarts.reruns.active
+        item = item or (ended if is_looped else 0)
+        is_rerun = (found := CURRENT.get()) and found.restarts.reruns.active
         if is_rerun and isinstance(item, int) and item and (name, item) not in self.started:
             self.excuses.add("a model counted a repeated turn as its next iteration")
         self.started.add((name, item))
@@ -207,7 +222,9 @@ class World:
 
     async def next_message(self):
         """Answer some questions, repeat an answer or say nothing. Sometimes wait until the saga has expired."""
-        questions, answers, choose = self.open_questions(), list(self.answers().values()), self.random
+        questions = self.open_questions()
+        answers = list(self.answers().values())
+        choose = self.random
         if questions and choose.random() < 0.02:
             self.excuses.add("expiry")
             await asyncio.sleep(IDLE_TIMEOUT.total_seconds() * 2)
@@ -270,13 +287,16 @@ class World:
                 return True
 
         self.counts["races"] += 1
-        kills_left, self.kills_left, choose = self.kills_left, 0, self.random.choice
+        kills_left = self.kills_left
+        self.kills_left = 0
+        choose = self.random.choice
         runs = [send(delay_s, choose([0, 0.01, 1])) for delay_s in (0, choose([0.005, 0.025, 0.5, 1.5, 3.5]))]
         self.check(any(await asyncio.gather(*runs)), "neither of two concurrent runs finished")
         self.kills_left = kills_left
 
     async def drive(self, rehearsal):
-        parts, is_complete = [types.Part(text="go")], False
+        parts = [types.Part(text="go")]
+        is_complete = False
         for _ in range(MAX_RUNS):
             self.stopped = False
             if parts and parts[0].function_response and self.random.random() < 0.15:
@@ -300,7 +320,8 @@ class World:
         if self.case.place != "root" or not found or found[0].ended:
             return False
         await rehearsal.settled(found[0].saga_id)
-        self.process, self.kills_left = Process(rehearsal, self.store), 0
+        self.process = Process(rehearsal, self.store)
+        self.kills_left = 0
         self.counts["retries"] += 1
         await self.send(self.process, [types.Part(text="go")], self.log_event)
         return True
@@ -310,11 +331,13 @@ class World:
     async def audit(self, rehearsal, is_complete):
         listed = [each async for each in rehearsal.client.list()]
         sagas = [await rehearsal.settled(each.saga_id) for each in listed]
-        orders, state = [each for each in sagas if "adk.follows" not in each.labels], stored_session(self.store).state
+        orders = [each for each in sagas if "adk.follows" not in each.labels]
+        state = stored_session(self.store).state
         if len(orders) != 1:
             self.check(not orders and not is_complete, f"one invocation opened {len(orders)} sagas")
             return "unstarted"
-        status, effects = STATUSES[orders[0].state], Counter(self.effects.values())
+        status = STATUSES[orders[0].state]
+        effects = Counter(self.effects.values())
         self.check(state.get("saga_status", "running") in (status, "running"), f"the state is {state}, not {status}")
         mails = ["confirmation" if status == "committed" else "apology"]
         may_be_unsent = not is_complete or "was interrupted" in (state.get("saga_after_error") or "")
@@ -341,7 +364,8 @@ class World:
 
     def check_effects(self, effects, is_unproven):
         """A plain commit has each intended effect once. An unproven one may differ only below a custom agent."""
-        intended, nodes = intended_effects(self.case.tree), [each for each, _ in walk(self.case.tree)]
+        intended = intended_effects(self.case.tree)
+        nodes = [each for each, _ in walk(self.case.tree)]
         wrong = (effects - intended) + (intended - effects)
         for node in nodes:
             if is_unproven and node.kind in UNCLEAR:

@@ -36,7 +36,8 @@ RESPONSES = [
     ids=str,
 )
 def test_both_sides_agree(test, negated):
-    condition, descriptor = Condition(**test, negated=negated), FileDescriptorProto.DESCRIPTOR
+    condition = Condition(**test, negated=negated)
+    descriptor = FileDescriptorProto.DESCRIPTOR
     header = condition_header(condition, descriptor)
     expected = [response_test(condition, descriptor)(each.SerializeToString()) for each in RESPONSES]
     assert header.isascii()

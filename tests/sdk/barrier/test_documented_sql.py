@@ -70,7 +70,8 @@ def test_page_and_go_participant_have_the_same_sql() -> None:
 
 def test_concurrent_duplicates_run_once(database: Database) -> None:
     """A duplicate waits for the first call, and gets the key only if that call rolls back."""
-    first, second = database.begin(), database.begin()
+    first = database.begin()
+    second = database.begin()
     assert first.claim("k")
     answers: list[object] = []
     waiting = Thread(target=lambda: answers.append(second.claim("k")))
@@ -93,7 +94,8 @@ def test_concurrent_duplicates_run_once(database: Database) -> None:
 
 
 def test_lock_wait_times_out(database: Database) -> None:
-    first, second = database.begin(), database.begin()
+    first = database.begin()
+    second = database.begin()
     assert first.claim("k")
     second.run("bound_waits", "20ms")
     with pytest.raises(psycopg.errors.LockNotAvailable):
@@ -106,7 +108,8 @@ def test_lock_wait_times_out(database: Database) -> None:
 
 def test_tombstone_blocks_late_action(database: Database) -> None:
     """A compensation that arrives first claims the action's key."""
-    compensation, action = database.begin(), database.begin()
+    compensation = database.begin()
+    action = database.begin()
     assert compensation.claim("saga/step/compensation")
     assert compensation.claim("saga/step/action", "null")
     compensation.run("finish", "ledger", "saga/step/compensation", b"", None)

@@ -76,8 +76,10 @@ class Proxy(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(call)
 
     async def _call(self, path, request, context):
-        fault, self.first = self.first, ""
-        hook, self.after_first = self.after_first, None
+        fault = self.first
+        self.first = ""
+        hook = self.after_first
+        self.after_first = None
         if hook is not None:
             await hook()
         if fault == "run without the barrier and lose the reply":
@@ -109,7 +111,10 @@ class ProxiedPoints:
     """The flag of the last saga."""
 
     def __init__(self, address, proxy, port, database):
-        self.address, self.proxy, self.port, self.database = address, proxy, port, PointsDatabase(database)
+        self.address = address
+        self.proxy = proxy
+        self.port = port
+        self.database = PointsDatabase(database)
 
     async def play(self, saga, count, first, *, barrier=True, restarts=False, rolls=False, forgiving=False):
         """Return the saga's end and the points that are left.
@@ -118,7 +123,8 @@ class ProxiedPoints:
         With `rolls`, both instances share the address at the first call, and the old one then leaves.
         """
         self.proxy.forgiving = forgiving
-        customer, self.proxy.first = self.database.open_account(saga.name), first
+        customer = self.database.open_account(saga.name)
+        self.proxy.first = first
         registration = RegisterParticipantRequest(
             name="points",
             instance={"instance_id": "proxy", "address": f"127.0.0.1:{self.port}"},
@@ -174,7 +180,8 @@ def database(postgres):
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def proxied(tmp_path_factory, database):
-    proxy, place = Proxy(), coordinator(tmp_path_factory.mktemp("coordinator"), AMENDS_PARTICIPANT_LEASE_S="300")
+    proxy = Proxy()
+    place = coordinator(tmp_path_factory.mktemp("coordinator"), AMENDS_PARTICIPANT_LEASE_S="300")
     server = grpc.aio.server(handlers=[proxy])
     port = server.add_insecure_port("127.0.0.1:0")
     await asyncio.gather(server.start(), place.start())

@@ -47,7 +47,8 @@ def database(servers, request):
 @asynccontextmanager
 async def cancelled_waits(servers):
     """Stop the standby and cancel every wait for it. Yields the list of cancellations."""
-    (primary, standby), cancelled = servers, []
+    primary, standby = servers
+    cancelled = []
 
     async def cancel():
         with closing(primary.connect("postgres")) as connection:
@@ -86,8 +87,11 @@ async def test_transaction_and_lookup(servers, database, plain, driver):
         running_participant(opened) as participant,
     ):
         make_tables(opened.outside)
-        done, absent, refused = Step(saga_id="done"), Step(saga_id="absent"), Step(saga_id="refused")
-        replay, retriable = Step(saga_id="done", headers=REPLAY), Step(saga_id="done", kind="retriable")
+        done = Step(saga_id="done")
+        absent = Step(saga_id="absent")
+        refused = Step(saga_id="refused")
+        replay = Step(saga_id="done", headers=REPLAY)
+        retriable = Step(saga_id="done", kind="retriable")
         async with cancelled_waits(servers):
             for call, step in [
                 (participant.do, done),
@@ -125,9 +129,12 @@ async def test_effect(servers, database, kind):
 @pytest.mark.parametrize("django", [False, True])
 async def test_outbox(servers, database, django):
     """The relay already holds its lease when the event becomes visible."""
-    engine, publisher = create_engine(effects.with_driver(database)), outbox.MemoryPublisher()
+    engine = create_engine(effects.with_driver(database))
+    publisher = outbox.MemoryPublisher()
     outbox.TABLES.create_all(engine)
-    sessions, busy, free = sessionmaker(engine), asyncio.Event(), asyncio.Event()
+    sessions = sessionmaker(engine)
+    busy = asyncio.Event()
+    free = asyncio.Event()
 
     class Publisher:
         async def publish(self, event):
@@ -168,8 +175,11 @@ async def test_go(servers, database, tmp_path):
             def step(saga_id, **others):
                 return points_calls.Step(channel, points_calls.Metadata(saga_id=saga_id, **others))
 
-            done, absent, refused = step("done"), step("absent"), step("refused")
-            replay, retriable = step("done", terms=REPLAY), step("done", kind="retriable")
+            done = step("done")
+            absent = step("absent")
+            refused = step("refused")
+            replay = step("done", terms=REPLAY)
+            retriable = step("done", kind="retriable")
             async with cancelled_waits(servers):
                 for call in (done.spend, done.spend, replay.spend, done.find, retriable.find, *[done.give_back] * 2):
                     assert_unknown(await call())

@@ -19,13 +19,15 @@ class SlowCoordinator:
     spare_count = 0
 
     def __init__(self, definition_name="order"):
-        self.group, self.times_s = pb.DeadLetterGroup(definition_name=definition_name), []
+        self.group = pb.DeadLetterGroup(definition_name=definition_name)
+        self.times_s = []
 
     async def call_once(self, rpc, request, *, timeout_s):
         if rpc.endswith("ListDeadLetters"):
             letters = [{"saga_id": str(number), "dead_letter_id": str(number)} for number in range(1_000)]
             return pb.ListDeadLettersResponse(dead_letters=letters, groups=[self.group])
-        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        done = asyncio.Event()
         self.times_s.append(loop.time())
         loop.call_later(0.1, done.set)
         return await done.wait()

@@ -64,7 +64,8 @@ def test_printed_group_is_accepted_as_a_filter(api: SagaApi, runner: CliRunner) 
 
 def test_dead_letters_are_counted_by_kind_and_listed(api: SagaApi, runner: CliRunner) -> None:
     (letter,) = stuck_saga().dead_letters
-    letter.method, letter.last_status_code = "shop.payments.v1.PaymentsService/Void", "UNAVAILABLE"
+    letter.method = "shop.payments.v1.PaymentsService/Void"
+    letter.last_status_code = "UNAVAILABLE"
     group = DeadLetterGroup(
         method=letter.method,
         reason=letter.reason,

@@ -100,7 +100,8 @@ def test_keep_saves_the_ledger_and_excludes_a_second_process(tmp_path: Path) -> 
     with dev(tmp_path, "--keep") as shown:
         eventually_blocking(lambda: "Ctrl-C" in shown.text, what="it listens", bound_s=STOP_BOUND_S)
         port = shown.text.partition(";")[0].rpartition(":")[2]
-        on_ledger, on_port = refused(tmp_path, "--keep", "--port", "0"), refused(tmp_path, "--port", port)
+        on_ledger = refused(tmp_path, "--keep", "--port", "0")
+        on_port = refused(tmp_path, "--port", port)
         shown.stop(signal.SIGTERM)
     assert "the ledger is in use: process" in on_ledger
     assert f"port {port} on 127.0.0.1 is already taken" in on_port

@@ -46,7 +46,8 @@ threading.Thread(target=press, daemon=True).start()
 sys.exit(main())
 """
 BOUND_S = 60.0
-ROWS, COLUMNS = 12, 100
+ROWS = 12
+COLUMNS = 100
 CLEARED_LINE = "\x1b[2K"
 COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
@@ -111,7 +112,8 @@ def terminal(*arguments: str) -> Generator[Terminal]:
 def test_terminal_is_redrawn_until_ctrl_c(api: SagaApi) -> None:
     begun = stuck_saga()
     begun.write_count = 1
-    api.changes[begun.saga_id], api.stays_open = [begun, None, None, begun], {begun.saga_id}
+    api.changes[begun.saga_id] = [begun, None, None, begun]
+    api.stays_open = {begun.saga_id}
     with terminal("saga", "get", begun.saga_id, "--follow", "--coordinator", api.address) as shown:
         shown.shows("reconnecting ...")
         shown.shows("Ctrl-C to stop", times=3)
@@ -130,7 +132,8 @@ def test_terminal_is_redrawn_until_ctrl_c(api: SagaApi) -> None:
 @pytest.mark.slow
 def test_ctrl_c_on_another_thread_wakes_an_idle_watch(api: SagaApi, command: list[str]) -> None:
     begun = stuck_saga()
-    api.changes[begun.saga_id], api.stays_open = [begun], {begun.saga_id}
+    api.changes[begun.saga_id] = [begun]
+    api.stays_open = {begun.saga_id}
     arguments = ["saga", *command, "--coordinator", api.address]
     with spawn(
         [sys.executable, "-c", PRESSED_IN_A_THREAD, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -44,7 +44,8 @@ message_type {
   }
 }
 """
-POOL, FILE = DescriptorPool(), text_format.Parse(SCHEMA, FileDescriptorProto())
+POOL = DescriptorPool()
+FILE = text_format.Parse(SCHEMA, FileDescriptorProto())
 for module in (any_pb2, duration_pb2, struct_pb2, timestamp_pb2, wrappers_pb2):
     FILE.dependency.append(POOL.AddSerializedFile(module.DESCRIPTOR.serialized_pb).name)
 Sample = GetMessageClass(POOL.AddSerializedFile(FILE.SerializeToString()).message_types_by_name["Sample"])

@@ -32,7 +32,8 @@ def test_summary_is_short_counts_every_call_once_and_shows_each_kind_of_failure(
     methods = [f"shop.Stock/Method{n}" for n in range(choose.choice([1, 5, 200]))]
     saga = Saga()
     for n in range(choose.randrange(1, 600)):
-        step, code = choose.choice([f"line.{n}", f"tool_{n}"]), choose.choices(["OK", "A", "B"], [100, 20, 1])[0]
+        step = choose.choice([f"line.{n}", f"tool_{n}"])
+        code = choose.choices(["OK", "A", "B"], [100, 20, 1])[0]
         state = Intent.STATE_SUCCEEDED if code == "OK" else Intent.STATE_REJECTED
         saga.intents.append(call(step, state, code=code, method=choose.choice(methods)))
     saga.failure.step = saga.intents[-1].step
@@ -57,7 +58,8 @@ def test_rare_failure_is_not_folded_with_others_of_its_status_code():
 
 @pytest.mark.parametrize(("expand", "line_counts"), [((), range(20, 70)), (("*",), [402])])
 def test_pipe_follows_a_growing_fan_out(capsys, expand, line_counts):
-    view, saga = PipeView(show.console(), Display(expand)), Saga(saga_id="s", state=Saga.STATE_RUNNING)
+    view = PipeView(show.console(), Display(expand))
+    saga = Saga(saga_id="s", state=Saga.STATE_RUNNING)
     for n in range(0, 200, 4):
         for state in (Intent.STATE_PENDING, Intent.STATE_SUCCEEDED):
             saga = Saga(saga_id="s", state=saga.state, intents=saga.intents[:n])

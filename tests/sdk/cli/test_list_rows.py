@@ -64,7 +64,8 @@ def test_docs_example_matches_output() -> None:
     running.state = Saga.STATE_RUNNING
     running.create_time.CopyFrom(at(0))
     undoing = stuck_saga()
-    undoing.succeeded_step_count, undoing.compensations_owed = 3, 1
+    undoing.succeeded_step_count = 3
+    undoing.compensations_owed = 1
     lines = [line.plain for line in saga_rows([running, undoing, committed_saga()], terminal("utf-8"))]
     assert "\n".join(lines) in (CHECKOUT / "docs" / "guides" / "inspecting.md").read_text("utf-8")
 
@@ -81,7 +82,8 @@ def test_docs_example_matches_output() -> None:
 )
 def test_narrow_terminal_keeps_the_attention_note(width: int, titles: str) -> None:
     saga = stuck_saga()
-    saga.saga_id, saga.compensations_owed = "01a2306b-c913-72fa-b058-1979f1748dc0", 1
+    saga.saga_id = "01a2306b-c913-72fa-b058-1979f1748dc0"
+    saga.compensations_owed = 1
     saga.state = Saga.STATE_COMPENSATION_FAILED
     head, line = (each.plain for each in saga_rows([saga], terminal("utf-8"), width=width))
     assert " ".join(head.split()) == titles

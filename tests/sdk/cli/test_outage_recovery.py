@@ -38,7 +38,8 @@ class Steps(NamedSteps):
 
     def __init__(self):
         super().__init__()
-        self.broken, self.undone = True, []
+        self.broken = True
+        self.undone = []
         self.timeouts_s = []
 
     async def Undo(self, request, context):
@@ -102,7 +103,8 @@ async def running(folder, **overrides):
     settings = bootstrap.Settings(
         ledger_url=ledger_file(folder / "ledger.db"), port=0, sweep_interval_s=0.1, **overrides
     )
-    ready, stopping = asyncio.get_running_loop().create_future(), asyncio.Event()
+    ready = asyncio.get_running_loop().create_future()
+    stopping = asyncio.Event()
     serving = asyncio.create_task(bootstrap.serve(settings, ready=ready.set_result, stopping=stopping))
     try:
         async with connected(await asyncio.wait_for(ready, 60)) as system:
@@ -135,7 +137,8 @@ async def deployed(tmp_path):
 @pytest.mark.timeout(120 + COUNT / 10 + COUNT / RATE)
 async def test_one_command_drains_dead_letters_at_the_chosen_rate(deployed, capsys):
     system = deployed
-    ids, _ = await system.park(COUNT, "a"), await system.park(1, "other")
+    ids = await system.park(COUNT, "a")
+    await system.park(1, "other")
     system.steps.broken = False
     command = f"deadletter retry-all --participant steps --step a --cause refused --reason back --rate {RATE}"
     assert f"{COUNT} dead letters match" in await system.cli(f"{command} --dry-run")

@@ -97,7 +97,8 @@ async def test_add_list_and_remove(tmp_path: Path, address: str, run: Run) -> No
 @pytest.mark.slow
 async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run: Run) -> None:
     (tmp_path / "empty").write_bytes(FileDescriptorSet().SerializeToString())
-    proto, junk = tmp_path / "plain.proto", tmp_path / "junk"
+    proto = tmp_path / "plain.proto"
+    junk = tmp_path / "junk"
     proto.write_text(
         'syntax = "proto3";\npackage plain;\nservice Tills { rpc Pay(Paid) returns (Paid); }\nmessage Paid {}\n'
     )

@@ -9,7 +9,8 @@ from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 
 pytestmark = pytest.mark.unit
 
-LIMIT, SHOWN = "the rate limit for [red]\x1b[2J", r"waits for the rate limit for [red]\x1b[2J"
+LIMIT = "the rate limit for [red]\x1b[2J"
+SHOWN = r"waits for the rate limit for [red]\x1b[2J"
 
 
 def saga_with(*steps, **fields):

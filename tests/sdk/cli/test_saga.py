@@ -324,7 +324,8 @@ def test_json_output_is_stable_and_escaped(api: SagaApi, runner: CliRunner, enco
     api.sagas[saga.saga_id] = saga
     runner.charset = encoding
     command = ["saga", "get", saga.saga_id, "--json", "--coordinator", api.address]
-    first, again = runner.invoke(app, command), runner.invoke(app, command)
+    first = runner.invoke(app, command)
+    again = runner.invoke(app, command)
     assert first.stdout == again.stdout
     assert first.stderr == ""
     shown = json.loads(first.stdout)

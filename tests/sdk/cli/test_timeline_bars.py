@@ -133,7 +133,8 @@ def test_only_running_calls_grow() -> None:
         Intent(step="a", direction=DIRECTION_ACTION, attempts=[attempt(1, 10, 990, "OK", OUTCOME_SUCCEEDED)]),
         Intent(step="b", direction=DIRECTION_ACTION, attempts=[attempt(1, 1_000, None, "", OUTCOME_UNSPECIFIED)]),
     )
-    early, late = drawn(running, now_ms=1_500).lanes[1].plain, drawn(running, now_ms=4_000).lanes[1].plain
+    early = drawn(running, now_ms=1_500).lanes[1].plain
+    late = drawn(running, now_ms=4_000).lanes[1].plain
     assert early.count("█") < late.count("█")
     assert "3.00 s  running" in late
     assert "0 ms  running" in drawn(running, now_ms=-50_000).lanes[1].plain

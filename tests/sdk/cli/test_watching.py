@@ -144,7 +144,8 @@ def test_list_watch_prints_changes_and_survives_an_outage(
             case 2 | 3:
                 context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
             case 4:
-                api.sagas["s1"].succeeded_step_count, api.sagas["s1"].write_count = 1, 2
+                api.sagas["s1"].succeeded_step_count = 1
+                api.sagas["s1"].write_count = 2
                 api.sagas["s2"] = Saga(saga_id="s2", state=Saga.STATE_RUNNING, step_count=2, write_count=1)
             case 6:
                 refuse(context, grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST", "enough of this")

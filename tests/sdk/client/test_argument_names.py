@@ -26,7 +26,8 @@ from typed.v1 import typed_pb2 as travel
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
-SECOND, PATIENT = timedelta(seconds=1), Retry(maximum_refusal_count=3)
+SECOND = timedelta(seconds=1)
+PATIENT = Retry(maximum_refusal_count=3)
 
 
 def trip():
@@ -42,7 +43,8 @@ def trip():
     ],
 )
 def test_compensation_argument_gives_the_version_of_compensated_by(compensation, long_form):
-    current, earlier = trip(), trip()
+    current = trip()
+    earlier = trip()
     current.step(
         "a", Charge(), compensation=compensation, compensation_timeout=SECOND, compensation_retry=PATIENT, by_key=True
     )
@@ -52,7 +54,8 @@ def test_compensation_argument_gives_the_version_of_compensated_by(compensation,
 
 
 def test_lookup_argument_gives_the_version_of_looked_up_by():
-    current, earlier = trip(), trip()
+    current = trip()
+    earlier = trip()
     current.step("a", Book(), compensation=CancelBooking, lookup=FindBooking)
     current.pivot("b", Book(), lookup=FindBooking())
     earlier.step("a", Book()).compensated_by(CancelBooking()).looked_up_by(FindBooking())
@@ -101,7 +104,8 @@ def test_options_alone_do_not_make_a_step_compensatable():
 @pytest.mark.parametrize("style", ["declared", "client-driven"])
 @pytest.mark.parametrize(("timeout_s", "outcome"), [(None, CompensationFailed), (30, Compensated)])
 def test_function_steps_own_compensation_takes_a_timeout_and_a_retry(style, timeout_s, outcome):
-    service, attempts = Service("vocabulary.Slow"), []
+    service = Service("vocabulary.Slow")
+    attempts = []
 
     @service.step
     async def book(item: Item) -> Receipt:
@@ -173,7 +177,8 @@ def test_validator_runs_once_in_each_form_of_call():
 
 def test_aliases_build_the_same_requests():
     current = {"compensation_timeout": SECOND, "compensation_retry": PATIENT}
-    earlier, requests = {"undo_timeout": SECOND, "undo_retry": PATIENT}, StepRequests("saga")
+    earlier = {"undo_timeout": SECOND, "undo_retry": PATIENT}
+    requests = StepRequests("saga")
     calls = [requests.execute("a", take, Item("a"), drop, None, each) for each in (current, earlier, {})]
     effects = [requests.announce("a", drop, each) for each in (current, earlier, {})]
     assert calls[0] == calls[1] != calls[2]

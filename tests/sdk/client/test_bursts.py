@@ -58,7 +58,8 @@ async def test_an_outage_opens_the_window_for_all_requests():
 @asynccontextmanager
 async def scripted(*replies):
     """Yield a function that makes a call, whose attempts get these replies."""
-    transport, left = Transport(CLOSED_ADDRESS, Timeouts(unavailable_s=0, busy_s=60)), iter(replies)
+    transport = Transport(CLOSED_ADDRESS, Timeouts(unavailable_s=0, busy_s=60))
+    left = iter(replies)
 
     async def rpc(request, **options):
         if isinstance(reply := next(left), Exception):

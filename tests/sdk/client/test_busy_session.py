@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 def test_lost_connection_does_not_shorten_the_wait_for_a_busy_saga(monkeypatch):
     """S12: the saga is busy for longer than `unavailable_timeout`, and then one attempt loses its connection."""
-    call_once, reasons = Transport.call_once, ["SAGA_BUSY"] * 12 + ["NO_ANSWER"]
+    call_once = Transport.call_once
+    reasons = ["SAGA_BUSY"] * 12 + ["NO_ANSWER"]
 
     async def failing(transport, rpc, request, **options):
         if rpc is not transport.sagas.CommitSaga or not reasons:

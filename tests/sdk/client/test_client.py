@@ -93,7 +93,8 @@ async def test_start_registers_once_and_pins_the_version(client: SagaClient, coo
     await asyncio.gather(*(client.start(trip, wanted, saga_id=f"trip-{number}") for number in range(5)))
     await client.start(whole_saga(), wanted, saga_id="trip-1", labels={"team": "travel"})
     assert coordinator.methods() == ["RegisterSagaDefinition", *["StartSaga"] * 6]
-    registration, request = coordinator.received[0].request, coordinator.received[-1].request
+    registration = coordinator.received[0].request
+    request = coordinator.received[-1].request
     assert isinstance(registration, api.RegisterSagaDefinitionRequest)
     assert registration.definition == trip.definition()
     assert isinstance(request, api.StartSagaRequest)
@@ -257,7 +258,8 @@ async def test_compensation_failed_lists_open_dead_letters(client: SagaClient, c
 
 async def test_wrong_output_type_is_an_error(client: SagaClient, coordinator: FakeCoordinator) -> None:
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
-    other, torn = ended(State.STATE_COMMITTED), committed(TripPlanned())
+    other = ended(State.STATE_COMMITTED)
+    torn = committed(TripPlanned())
     other.output.Pack(PlanTrip())
     torn.output.value = b"\xff"
     ends = [
@@ -326,7 +328,8 @@ async def test_wait_does_not_poll_in_a_tight_loop(client: SagaClient, coordinato
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     await coordinator.end(ended(State.STATE_COMPENSATING))
     now = asyncio.get_running_loop().time
-    began_s, waiting = now(), asyncio.create_task(handle.wait())
+    began_s = now()
+    waiting = asyncio.create_task(handle.wait())
     await eventually(lambda: coordinator.methods().count("WaitSaga") >= 4, what="four polls")
     assert now() - began_s > 0.29
     waiting.cancel()
@@ -467,7 +470,8 @@ async def test_unopened_client_raises() -> None:
 async def test_close_ends_pending_waits(coordinator: FakeCoordinator, dead_address: str) -> None:
     async with serving(coordinator) as address, SagaClient(address) as client:
         handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
-        cancelled, waiting = asyncio.create_task(handle.wait()), asyncio.create_task(handle.wait())
+        cancelled = asyncio.create_task(handle.wait())
+        waiting = asyncio.create_task(handle.wait())
         await coordinator.waiting.wait()
         cancelled.cancel()
         await client.close()

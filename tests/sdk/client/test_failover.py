@@ -35,7 +35,9 @@ class Node(FakeCoordinator):
     def __init__(self):
         super().__init__()
         self.sagas["trip"] = Saga(saga_id="trip", state=Saga.STATE_RUNNING, write_count=1)
-        self.frozen, self.stack, self.relays = False, AsyncExitStack(), []
+        self.frozen = False
+        self.stack = AsyncExitStack()
+        self.relays = []
 
     async def __aenter__(self):
         self.backend = await self.stack.enter_async_context(serving(self))
@@ -237,7 +239,8 @@ async def test_participant_repeats_its_code_check_at_another_node(in_order):
             self.refusal = self.next_refusal
             await asyncio.Event().wait()
 
-    failing, healthy = Checking(lease=timedelta(seconds=0.3)), Checking()
+    failing = Checking(lease=timedelta(seconds=0.3))
+    healthy = Checking()
     failing.next_refusal = (grpc.StatusCode.UNAVAILABLE, "stopping", "STOPPING")
     healthy.next_refusal = None
     async with serving_registry(failing) as first, serving_registry(healthy) as second:
@@ -248,7 +251,9 @@ async def test_participant_repeats_its_code_check_at_another_node(in_order):
 
 
 async def test_participant_registers_at_another_node(in_order):
-    draining, dying, healthy = Registry(), Registry(lease=timedelta(hours=1)), Registry()
+    draining = Registry()
+    dying = Registry(lease=timedelta(hours=1))
+    healthy = Registry()
     draining.refusal = (grpc.StatusCode.UNAVAILABLE, "stopping", "STOPPING")
     async with serving_registry(draining) as first, AsyncExitStack() as stack, serving_registry(healthy) as third:
         second = await stack.enter_async_context(serving_registry(dying))

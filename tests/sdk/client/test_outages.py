@@ -108,7 +108,8 @@ async def test_ok_without_a_response_is_retried(coordinator, is_sync):
 
     class DropFirstResponse(grpc.aio.ServerInterceptor):
         async def intercept_service(self, continuation, handler_call_details):
-            handler, name = await continuation(handler_call_details), handler_call_details.method.rpartition("/")[2]
+            handler = await continuation(handler_call_details)
+            name = handler_call_details.method.rpartition("/")[2]
             if handler is None or name in dropped:
                 return handler
             dropped.append(name)

@@ -214,7 +214,8 @@ async def test_cancelled_queued_start_is_not_sent(
 async def test_starts_of_a_lost_stream_are_retried(coordinator: HoldingCoordinator) -> None:
     """Guards S9."""
     names = ["held-1", "held-2", "held-3"]
-    lost, later = FakeStartService(coordinator), FakeStartService(coordinator)
+    lost = FakeStartService(coordinator)
+    later = FakeStartService(coordinator)
     async with serving(coordinator, start_service=lost) as address:
         client = await BatchingClient(address).__aenter__()
         starting = asyncio.create_task(start_all(client, *names))
@@ -296,7 +297,8 @@ async def test_starts_avoid_a_frozen_stream(coordinator: HoldingCoordinator, mon
 
 @pytest.mark.infrastructure
 async def test_nginx_cuts_no_stream_for_its_size_or_silence(coordinator: HoldingCoordinator) -> None:
-    start_service, large = FakeStartService(coordinator), PlanTrip(destination="x" * 30_000)
+    start_service = FakeStartService(coordinator)
+    large = PlanTrip(destination="x" * 30_000)
     async with serving(coordinator, start_service=start_service) as address:
         with nginx(address, location="client_body_timeout 1500ms;") as proxy:
             async with BatchingClient(proxy.address) as client:

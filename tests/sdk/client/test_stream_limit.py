@@ -22,7 +22,8 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-MAX_STREAMS, COUNT = 100, 130
+MAX_STREAMS = 100
+COUNT = 130
 COMMITTED = Saga(saga_id="s", state=Saga.STATE_COMMITTED, write_count=2)
 
 
@@ -107,7 +108,8 @@ async def test_waits_leave_room_on_a_unix_socket(tmp_path_factory):
 async def test_waits_leave_room_with_tls_and_a_token(tmp_path):
     authority = Authority(tmp_path)
     certificate, key = authority.issue("node")
-    tls, name = Credentials(cert_file=certificate, key_file=key), [("grpc.ssl_target_name_override", HOST)]
+    tls = Credentials(cert_file=certificate, key_file=key)
+    name = [("grpc.ssl_target_name_override", HOST)]
     credentials = Credentials(ca_file=authority.certificate, token="secret")
     async with (
         listening(node := Node(), "127.0.0.1:0", tls.for_server()) as port,
@@ -165,7 +167,8 @@ async def test_only_an_idle_extra_connection_closes(monkeypatch):
         watches = [await stack.enter_async_context(aclosing(client.watch("s"))) for _ in range(3)]
         for watch in watches:
             await anext(watch)
-        channels, closed = [each.channel for each in client._connection().failover._connections], []
+        channels = [each.channel for each in client._connection().failover._connections]
+        closed = []
         for channel in channels:
             monkeypatch.setattr(channel, "close", partial(close, channel, channel.close))
         await watches[0].aclose()

@@ -78,7 +78,8 @@ async def test_outage_warns_once(observed: pytest.LogCaptureFixture) -> None:
     async def check(_: str) -> saga_pb2.Saga:
         raise AssertionError("nobody answers")
 
-    tracker, waited = Notices(check), asyncio.Event()
+    tracker = Notices(check)
+    waited = asyncio.Event()
     for _ in range(3):
         tracker.unavailable(SILENT)
     with tracker.waiting_for("s"):
@@ -101,7 +102,8 @@ def test_only_a_pending_intent_with_an_error_blocks() -> None:
 
 async def test_thousands_of_dead_letters_hide_no_other_cause(observed: pytest.LogCaptureFixture) -> None:
     async def fetch(saga_id: str) -> saga_pb2.Saga:
-        step, reason = "ship" if saga_id == "other" else "pay", saga_pb2.DeadLetter.REASON_BUDGET_SPENT
+        step = "ship" if saga_id == "other" else "pay"
+        reason = saga_pb2.DeadLetter.REASON_BUDGET_SPENT
         letter = saga_pb2.DeadLetter(dead_letter_id=f"{saga_id}/{step}", step=step, reason=reason, last_error="a\nb")
         return saga_pb2.Saga(saga_id=saga_id, dead_letters=[letter])
 

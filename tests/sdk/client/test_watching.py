@@ -40,7 +40,8 @@ def known(coordinator: FakeCoordinator) -> list[int]:
 
 
 async def test_watch_yields_changes_until_the_end(client: SagaClient, coordinator: FakeCoordinator) -> None:
-    by_client, by_handle = client.watch("trip-1"), client.handle(whole_saga(), "trip-1").watch()
+    by_client = client.watch("trip-1")
+    by_handle = client.handle(whole_saga(), "trip-1").watch()
     for watch in (by_client, by_handle):
         assert (await anext(watch)).write_count == 1
     await coordinator.end(written(2, State.STATE_COMMITTED))

@@ -21,7 +21,8 @@ async def browser():
 @pytest_asyncio.fixture(loop_scope="module")
 async def page(browser, site):
     """A page that fails its test on a script error or a content security policy violation."""
-    opened, problems = await browser.new_page(base_url=site.url), []
+    opened = await browser.new_page(base_url=site.url)
+    problems = []
     opened.on("pageerror", lambda error: problems.append(str(error)))
     opened.on("console", lambda message: "Content Security Policy" in message.text and problems.append(message.text))
     yield opened

@@ -76,7 +76,8 @@ async def submit(client, path, *, headers=None, **fields):
 async def running_site(folder):
     site = ConsoleSite(folder)
     async with site.coordinator():
-        own, site.vault = site.credentials("vault", "vault"), FlakyVault()
+        own = site.credentials("vault", "vault")
+        site.vault = FlakyVault()
         server = ParticipantServer(
             "vault", coordinator=site.address, credentials=own, server_credentials=own.for_server(), stop_grace_s=0
         )

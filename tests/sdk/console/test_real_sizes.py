@@ -34,7 +34,9 @@ from tests.support.telemetry.receiver import receiver
 
 pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
-LONG_ID, LONG_NAME, LONG_TEXT = "order-" + "w" * 121 + "7", "w" * 63 + "7", "W" * 250
+LONG_ID = "order-" + "w" * 121 + "7"
+LONG_NAME = "w" * 63 + "7"
+LONG_TEXT = "W" * 250
 SOON = Retry(initial_delay=timedelta(milliseconds=1), maximum_delay=timedelta(milliseconds=1), maximum_refusal_count=1)
 OVERFLOWING = """() => [document.documentElement, ...document.querySelectorAll("main .card, .notice, header")]
     .filter((each) => each.scrollWidth > each.clientWidth + 1).map((each) => each.outerHTML.slice(0, 150))"""
@@ -87,7 +89,8 @@ async def fail_client_saga(client, saga_id, names):
 
 
 async def fill(client, operator):
-    wide, named = fan_out("wide", "line"), fan_out(LONG_NAME, LONG_NAME[:50])
+    wide = fan_out("wide", "line")
+    named = fan_out(LONG_NAME, LONG_NAME[:50])
     await client.run(wide, Basket(["a"] * 1_000), saga_id="wide")
     await client.run(wide, Basket(["locked"] * 20 + ["a"] * 130 + ["missing"]), saga_id="broken")
     await client.run(wide, Basket(["flaky"]), saga_id="retries")
@@ -160,7 +163,8 @@ async def test_every_page_fits_the_window_and_stays_small(window, large):
         assert (await window.goto(path)).status == 200, name
         if folder := os.environ.get("AMENDS_TEST_SCREENSHOTS"):
             await window.screenshot(path=Path(folder, f"{name}.png"), full_page=True)
-        count, overflowing = await window.locator("*").count(), await window.evaluate(OVERFLOWING)
+        count = await window.locator("*").count()
+        overflowing = await window.evaluate(OVERFLOWING)
         if overflowing or count > (2_000 if name == "all" else 700):
             problems[name] = count, overflowing
     assert not problems
@@ -180,7 +184,8 @@ async def test_folds_add_up_to_the_ledger_and_expand(window, large):
     await expect(window.get_by_text("51 to 59 of 59")).to_be_visible()
     await expect(window.locator(".lane")).to_have_count(9)
     await window.goto("/sagas/retries")
-    saga, lane = await stored(large, "retries"), window.locator(".lane", has_text="#3-37")
+    saga = await stored(large, "retries")
+    lane = window.locator(".lane", has_text="#3-37")
     since_us = micros(saga.intents[1].attempts[1].end_time) - micros(saga.create_time)
     await expect(lane.locator("td").nth(2)).to_have_text(f"+{duration(since_us)}")
     await window.get_by_role("link", name="#3-37").click()
@@ -192,7 +197,8 @@ async def test_cli_summarizes_and_expands(large):
     assert len(wide.splitlines()) < 15
     assert re.search(r"line\.\* +action +SUCCEEDED +1,000 items", wide)
     assert len((await cli(large, "saga", "watch", "wide")).splitlines()) < 6
-    broken, saga = await cli(large, "saga", "get", "broken"), await stored(large, "broken")
+    broken = await cli(large, "saga", "get", "broken")
+    saga = await stored(large, "broken")
     parked = sum(each.state == Intent.STATE_PARKED for each in saga.intents)
     assert len(broken.splitlines()) < 50
     assert "no stock for line.150" in broken

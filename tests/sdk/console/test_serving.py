@@ -41,7 +41,8 @@ def test_console_runs_from_a_wheel_outside_the_checkout(tmp_path):
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         wheel.extractall(tmp_path)
     # -S skips the .pth file that points at the checkout. Only dependencies come from the test environment.
-    amends, env = [sys.executable, "-S", "-m", "amends.cli"], {"PYTHONPATH": sysconfig.get_path("purelib")}
+    amends = [sys.executable, "-S", "-m", "amends.cli"]
+    env = {"PYTHONPATH": sysconfig.get_path("purelib")}
     options = {"cwd": tmp_path, "env": env, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with spawn([*amends, "dev", "--port", "0"], **options) as dev, httpx.Client(trust_env=False, timeout=30) as client:
         address = re.search(r"listening on ([\d.:]+)", dev.stdout.readline())[1]

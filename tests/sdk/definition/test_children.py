@@ -119,7 +119,8 @@ def test_a_fan_out_of_children_leaves_its_default_concurrency_to_the_coordinator
 
 
 def test_a_later_change_of_a_descendant_reaches_its_ancestors(order: Saga[Order, None]) -> None:
-    inner, middle = Saga("inner", input=Parcel), Saga("middle", input=Parcel)
+    inner = Saga("inner", input=Parcel)
+    middle = Saga("middle", input=Parcel)
     order.pivot("middle", middle(order.input.parcel))
     middle.undo_only("inner", inner(middle.input))
     with pytest.raises(DefinitionError, match="saga 'inner' isn't complete"):
@@ -132,7 +133,8 @@ def test_a_later_change_of_a_descendant_reaches_its_ancestors(order: Saga[Order,
 
 
 def test_a_saga_cannot_contain_itself() -> None:
-    first, second = new_shipment("first"), new_shipment("second")
+    first = new_shipment("first")
+    second = new_shipment("second")
     with pytest.raises(DefinitionError, match=r"cannot contain itself \(first -> first\)"):
         first.pivot("again", first(first.input))
     first.step("book_more", book(first.input), compensation=second)

@@ -181,7 +181,8 @@ def test_registration_accepts_built_definitions() -> None:
 
 
 def test_an_explicit_empty_field_of_a_compensation_is_not_resolved_by_name() -> None:
-    named, emptied = new_saga(), new_saga()
+    named = new_saga()
+    emptied = new_saga()
     for saga, call in ((named, CancelBooking(reason="x")), (emptied, CancelBooking(reason="x", booking_id=""))):
         book = saga.step("book", Book(destination="Oslo")).compensated_by(call)
         book.looked_up_by(FindBooking(action_key=saga.action_key))

@@ -67,7 +67,8 @@ def test_durations_are_checked() -> None:
     anything = cast("Any", Saga)  # the checkers would refuse a number
     refused(r"saga 'x': timeout is 5: pass a timedelta", lambda: anything("x", input=PlanTrip, timeout=5))
     refused(r"saga 'x': timeout must be positive, got 0:00:00", lambda: Saga("x", input=PlanTrip, timeout=timedelta()))
-    late, soon = timedelta(seconds=2), timedelta(seconds=1)
+    late = timedelta(seconds=2)
+    soon = timedelta(seconds=1)
     refused(r"initial_delay 0:00:02 is longer than", lambda: Retry(initial_delay=late, maximum_delay=soon))
     refused(r"total_timeout must be positive, got -1 day", lambda: Retry(total_timeout=-soon))
     refused(r"maximum_refusal_count must be from 1 to 10000, got 0", lambda: Retry(maximum_refusal_count=0))
@@ -280,7 +281,8 @@ def test_lookup_returns_the_actions_response_type() -> None:
 
 
 def test_foreign_and_later_references_are_rejected() -> None:
-    trip, other = new_saga(), new_saga()
+    trip = new_saga()
+    other = new_saga()
     foreign = other.step("book", Book(destination="Oslo"))
     refused(
         r"step 'a': destination is filled from saga.input.destination of saga 'trip', but this is saga 'trip': use",
@@ -346,7 +348,8 @@ def test_the_input_may_choose_a_steps_participant() -> None:
 
 
 def test_invalid_participant_is_rejected() -> None:
-    trip, other = new_saga(), new_saga()
+    trip = new_saga()
+    other = new_saga()
     quote = trip.read_only("quote", Quote())
     given = [
         ("The North", r"invalid participant name 'The North'"),

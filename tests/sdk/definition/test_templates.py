@@ -93,7 +93,8 @@ def test_literals_of_every_kind_are_packed() -> None:
 
 
 def test_explicit_empty_value_becomes_default_value() -> None:
-    packed, call = CancelBookingRequest(), CancelBooking(booking_id="b", reason="")
+    packed = CancelBookingRequest()
+    call = CancelBooking(booking_id="b", reason="")
     assert bindings(call) == [Binding(target="reason", default_value=DefaultValue())]
     assert template(call).literals.Unpack(packed)
     assert packed == CancelBookingRequest(booking_id="b")

@@ -38,7 +38,9 @@ from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
 
-OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
+UNKNOWN = grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 
 
@@ -437,7 +439,9 @@ async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
 
 
 async def test_handler_that_outlives_its_server_closes_its_connection(tmp_path):
-    threads, opened, may_end = HandlerThreads(1), [], threading.Event()
+    threads = HandlerThreads(1)
+    opened = []
+    may_end = threading.Event()
 
     async def handle():
         with django_connections.around_sync_call():

@@ -61,7 +61,8 @@ async def manage(*arguments, **options):
 
 
 def schema(engine):
-    found, readers = inspect(engine), ("columns", "pk_constraint", "indexes", "unique_constraints", "check_constraints")
+    found = inspect(engine)
+    readers = ("columns", "pk_constraint", "indexes", "unique_constraints", "check_constraints")
     tables = [name for each in TABLES for name in each.tables]
     return {(table, what): repr(getattr(found, f"get_{what}")(table)) for table in tables for what in readers}
 
@@ -73,7 +74,8 @@ def waiting():
 
 
 async def test_migration_creates_the_tables_of_sqlalchemy(new_url, connect):
-    ours, theirs = new_url("ours"), connect(new_url("theirs"))
+    ours = new_url("ours")
+    theirs = connect(new_url("theirs"))
     for each in TABLES:
         each.create_all(theirs)
     async with django_database(ours) as alias:
@@ -144,7 +146,8 @@ async def test_router_can_keep_the_tables_out(tmp_path, connect):
     assert inspect(connect(url)).get_table_names() == ["django_migrations"]
 
 
-notes, seen = Service("django_starts.Notes"), []
+notes = Service("django_starts.Notes")
+seen = []
 
 
 @notes.step
@@ -249,7 +252,8 @@ async def test_commands_report_bad_arguments(tmp_path):
 async def test_relay_command_delivers_until_sigterm(tmp_path):
     """O2."""
     seen.clear()
-    url, ledger = f"sqlite:///{tmp_path / 'db'}", f"sqlite:///{tmp_path / 'ledger'}"
+    url = f"sqlite:///{tmp_path / 'db'}"
+    ledger = f"sqlite:///{tmp_path / 'ledger'}"
     settings = {"INSTALLED_APPS": ["amends.django"], "DATABASES": {"default": database_settings(url)}}
     (tmp_path / "relay_settings.py").write_text("".join(f"{name} = {value!r}\n" for name, value in settings.items()))
     command = ["amends_relay", "--settings=relay_settings", f"--coordinator={amends.embedded_address(ledger)}"]

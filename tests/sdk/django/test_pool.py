@@ -36,7 +36,8 @@ class Shop:
     """An application with one saga for each of its steps."""
 
     def __init__(self, alias):
-        self.alias, self.runs = alias, Counter()
+        self.alias = alias
+        self.runs = Counter()
         self.service = Service("pool.Shop", timeout=timedelta(seconds=20))  # a loaded machine must cause no retry
         self.client = self.sync = None
         self._everyone = threading.Barrier(POOL_SIZE, timeout=BOUND_S)
@@ -60,7 +61,8 @@ class Shop:
         def offline(order: Order) -> None:
             time.sleep(4 * django_pools.STARVED_S)
 
-        self.query, self.sagas = query, {}
+        self.query = query
+        self.sagas = {}
         for name, step in {"query": query, "async_query": async_query, "parent": parent, "offline": offline}.items():
             saga = self.sagas[name] = Saga(name, input=Order)
             saga.pivot(name, step(saga.input))

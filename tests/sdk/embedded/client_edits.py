@@ -16,7 +16,9 @@ from amends.errors import AmendsError
 
 IS_NEW = os.environ.get("RELEASE") == "new"
 LONG = timedelta(minutes=10)
-services, declared, steps = [], {}, {}
+services = []
+declared = {}
+steps = {}
 
 
 @dataclass
@@ -43,7 +45,9 @@ def add_step(name, request, response):
     async def step(_):
         return example(response)
 
-    step.__name__, step.__qualname__, step.__annotations__ = name, name, {"_": request, "return": response}
+    step.__name__ = name
+    step.__qualname__ = name
+    step.__annotations__ = {"_": request, "return": response}
     services.append(service := amends.Service(f"edits.{name}.Desk"))
     globals()[f"{name}_service"] = service  # `amends check` finds the services at module level
     return service.step(step)
@@ -70,7 +74,9 @@ def add_saga(name, output=None, *, step="approval", source="", is_early=False):
     declared[name] = saga, wait, is_early
 
 
-TEXT, TOTAL, SIZE = ("text", str), ("total", int), ("size", int, 0)
+TEXT = ("text", str)
+TOTAL = ("total", int)
+SIZE = ("size", int, 0)
 READ_EDITS = {
     "same": ([TEXT], [TEXT]),
     "optional": ([TEXT], [TEXT, SIZE]),

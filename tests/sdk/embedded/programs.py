@@ -86,7 +86,8 @@ def interrupt(url):
 
 def interrupt_stuck_step(url, form):
     """Get Ctrl-C during a step that never returns."""
-    service, settings = amends.Service("embedded.Stuck"), {"stop_grace_s": 0.1}
+    service = amends.Service("embedded.Stuck")
+    settings = {"stop_grace_s": 0.1}
 
     def hang(order: Order) -> None:
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)

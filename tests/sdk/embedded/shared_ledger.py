@@ -17,7 +17,8 @@ def sql(url, statement):
 
 @asynccontextmanager
 async def separate_coordinator(url):
-    stopping, address = asyncio.Event(), asyncio.get_running_loop().create_future()
+    stopping = asyncio.Event()
+    address = asyncio.get_running_loop().create_future()
     settings = bootstrap.Settings.load(ledger_url=url, port=0, **QUICK)
     serving = asyncio.create_task(bootstrap.serve(settings, ready=address.set_result, stopping=stopping))
     try:

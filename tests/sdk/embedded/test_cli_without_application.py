@@ -53,7 +53,8 @@ async def test_commands_read_the_ledger_and_change_no_file(tmp_path, sockets, mo
     async with amends.embedded(f"sqlite:///{tmp_path}/stopped/a #1.db", services=SERVICES) as client:
         await start_waiting(client)
         shutil.copytree(tmp_path / "stopped", tmp_path / "crashed")
-    url, before = f"sqlite:///{tmp_path}/{state}/a #1.db", contents(tmp_path / state)
+    url = f"sqlite:///{tmp_path}/{state}/a #1.db"
+    before = contents(tmp_path / state)
     monkeypatch.setenv("AMENDS_START_HELD", "true")
     for command in READS:
         result = await cli(url, command)
@@ -91,7 +92,8 @@ async def test_reading_does_not_disturb_an_application_elsewhere(request, databa
 async def test_wrong_file_is_named_and_left_alone(url, tmp_path, content, message):
     if content is not None:
         (tmp_path / "sagas.db").write_bytes(content)
-    before, result = contents(tmp_path), await cli(url, "saga list")
+    before = contents(tmp_path)
+    result = await cli(url, "saga list")
     assert result.exit_code == 1
     assert message in result.stderr
     assert contents(tmp_path) == before

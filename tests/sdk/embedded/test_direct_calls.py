@@ -128,7 +128,8 @@ def saga_of(*steps, timeout_s=30.0):
 def path(request, monkeypatch):
     """Selects the path, and checks that the test has used it."""
     seen.clear()
-    called, call = set(), DirectCalls.call
+    called = set()
+    call = DirectCalls.call
 
     def counted(self, method, *arguments, **options):
         called.add(method)
@@ -145,7 +146,8 @@ def path(request, monkeypatch):
 @pytest.fixture
 def answers(monkeypatch):
     """The result of each attempt."""
-    results, send = [], participants.send
+    results = []
+    send = participants.send
 
     async def recorded(*arguments, **options):
         results.append(await send(*arguments, **options))
@@ -163,7 +165,8 @@ async def answer_to(client, answers, job, **options):
 
 
 async def test_own_sagas_use_no_socket_and_other_clients_do(url, monkeypatch):
-    saga, methods = saga_of(work, look), []
+    saga = saga_of(work, look)
+    methods = []
     async with amends.embedded(url, services=[desk]) as client:
         await client.run(saga, Job())
         for kind in (grpc.aio.UnaryUnaryCall, grpc.aio.StreamStreamCall):
@@ -179,7 +182,8 @@ async def test_own_sagas_use_no_socket_and_other_clients_do(url, monkeypatch):
 
 @pytest.mark.parametrize("size", [1, 200_000], ids=["small", "large"])
 async def test_a_run_uses_the_socket_only_for_a_large_request(url, monkeypatch, size):
-    paths, call = [], DirectCalls.call
+    paths = []
+    call = DirectCalls.call
 
     def recorded(self, path, *arguments, **options):
         paths.append(path.rpartition("/")[2])
@@ -294,8 +298,11 @@ async def test_only_the_trace_and_baggage_of_the_caller_reach_the_steps(url, pat
         await client.run(saga_of(work, work, look), Job("look"))
         context.detach(token)
         await client.run(saga_of(work), Job("look"))
-    in_coordinator, on_loop, in_thread = ("none", True, 0, {}, True), ("none", True), ("none", False)
-    traced, plain = (7, {"plan": "gold"}, False), (0, {}, False)
+    in_coordinator = ("none", True, 0, {}, True)
+    on_loop = ("none", True)
+    in_thread = ("none", False)
+    traced = (7, {"plan": "gold"}, False)
+    plain = (0, {}, False)
     assert seen == [in_coordinator, *[on_loop + traced] * 2, in_thread + traced, in_coordinator, on_loop + plain]
     assert tenant.get() == "application"
 

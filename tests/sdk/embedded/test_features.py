@@ -172,7 +172,9 @@ async def test_participant_cannot_register_a_unix_address(url):
 
 @pytest.mark.slow
 async def test_shutdown_waits_for_a_handler_that_uses_the_client(url, sockets):
-    service, entered, finish = Service("embedded.Slow"), asyncio.Event(), asyncio.Event()
+    service = Service("embedded.Slow")
+    entered = asyncio.Event()
+    finish = asyncio.Event()
 
     @service.step
     async def work(job: Job) -> Job:
@@ -221,7 +223,9 @@ def test_handlers_of_the_sync_form_use_the_client(url):
 
 async def test_shutdown_ends_an_open_wait_without_a_warning(url, caplog, monkeypatch):
     """The wait retries between the API's stop and the client's, while the ledger closes."""
-    outages, stop, unavailable = [], Coordinator.stop, Notices.unavailable
+    outages = []
+    stop = Coordinator.stop
+    unavailable = Notices.unavailable
 
     async def stop_slowly(coordinator, grace_s):
         await stop(coordinator, grace_s)

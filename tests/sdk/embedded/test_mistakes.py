@@ -149,7 +149,8 @@ def test_unsafe_socket_directory(url, sockets, monkeypatch, problem):
 
 
 async def test_long_ledger_path_odd_directory_and_deleted_sockets(tmp_path, sockets, monkeypatch, caplog):
-    directory, folder = Path(sockets, "a b%20?é"), tmp_path / ("long" * 50)
+    directory = Path(sockets, "a b%20?é")
+    folder = tmp_path / ("long" * 50)
     monkeypatch.setenv("AMENDS_SOCKET_DIR", str(directory))
     folder.mkdir()
     left = NodeSockets("a killed node")
@@ -225,7 +226,8 @@ async def test_async_handler_that_awaits_after_it_blocks_is_named_at_its_retry(u
 
 
 async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
-    service, attempts = amends.Service("mistakes.Blocking"), []
+    service = amends.Service("mistakes.Blocking")
+    attempts = []
 
     @service.step
     async def stall(order: Order) -> None:

@@ -83,7 +83,8 @@ async def test_new_version_takes_a_saga_that_the_old_version_cannot_run(postgres
 
 
 async def test_ledger_statements_are_hidden_from_instrumentation(postgres_database, monkeypatch):
-    traced, execute = [], psycopg.Cursor.execute
+    traced = []
+    execute = psycopg.Cursor.execute
 
     def recording(*args, **kwargs):
         traced.append(is_instrumentation_enabled())

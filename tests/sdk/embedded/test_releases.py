@@ -27,7 +27,8 @@ pytestmark = pytest.mark.slow
 
 @contextmanager
 def worker(url, release, **variables):
-    command, env = [sys.executable, "-m", till.__name__, url], os.environ | {"RELEASE": release} | variables
+    command = [sys.executable, "-m", till.__name__, url]
+    env = os.environ | {"RELEASE": release} | variables
     with spawn(command, env=env, stdin=subprocess.PIPE, text=True) as process:
         yield process.stdin
         process.stdin.close()
@@ -69,7 +70,8 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
 
 @pytest.mark.exhaustive
 def test_check_and_start_up_name_exactly_the_sagas_whose_client_fails(tmp_path):
-    module, url = "tests.sdk.embedded.client_edits", f"sqlite:///{tmp_path}/sagas.db"
+    module = "tests.sdk.embedded.client_edits"
+    url = f"sqlite:///{tmp_path}/sagas.db"
 
     def run(release, *command):
         env = os.environ | {"RELEASE": release}

@@ -24,7 +24,8 @@ def warnings(caplog, logger):
 
 
 async def test_dead_letter_is_announced_with_a_command_that_repairs_it(url, caplog):
-    service, prices = amends.Service("embedded.Buggy"), {}
+    service = amends.Service("embedded.Buggy")
+    prices = {}
 
     @service.step
     def charge(order: Order) -> None:
@@ -38,7 +39,8 @@ async def test_dead_letter_is_announced_with_a_command_that_repairs_it(url, capl
         for _ in range(2):
             with pytest.raises(amends.WaitTimeoutError) as timeout:
                 await handle.wait(timedelta(milliseconds=10))
-        [logged], [noticed] = warnings(caplog, "amends.coordinator"), warnings(caplog, "amends.client")
+        [logged] = warnings(caplog, "amends.coordinator")
+        [noticed] = warnings(caplog, "amends.client")
         for text in (logged, noticed, str(timeout.value)):
             assert re.search(r"KeyError.*`amends deadletter retry one/charge/action/1 ", text)
             assert amends.embedded_address(url) in text  # It survives the restart that fixes the bug.

@@ -26,7 +26,11 @@ class Api(ThreadingHTTPServer):
         self.reset()
 
     def reset(self):
-        self.script, self.seen, self.bookings, self.by_key, self.released = [], [], set(), {}, threading.Event()
+        self.script = []
+        self.seen = []
+        self.bookings = set()
+        self.by_key = {}
+        self.released = threading.Event()
 
     @property
     def keys(self):
@@ -45,7 +49,8 @@ class Handler(BaseHTTPRequestHandler):
     do_GET = do_POST = do_DELETE = handle_any  # noqa: N815 - the names that http.server calls
 
     def work(self):
-        api, key = self.server, self.headers["Idempotency-Key"]
+        api = self.server
+        key = self.headers["Idempotency-Key"]
         if self.command == "POST":
             if key not in api.by_key:
                 api.by_key[key] = f"b{len(api.by_key)}"

@@ -12,11 +12,14 @@ from amends import NotDone, StepContext
 from amends.http import HttpOutcomeUnknownError, send
 from amends.participant import step_context
 
-KEY, ACTION_KEY = "00000000-0000-5000-8000-000000000001", "00000000-0000-5000-8000-000000000002"
+KEY = "00000000-0000-5000-8000-000000000001"
+ACTION_KEY = "00000000-0000-5000-8000-000000000002"
 
 
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the default certificates would dominate each test
-UNKNOWN, OK, SOLD_OUT = HttpOutcomeUnknownError, httpx.Response, {422: "SOLD_OUT"}
+UNKNOWN = HttpOutcomeUnknownError
+OK = httpx.Response
+SOLD_OUT = {422: "SOLD_OUT"}
 
 
 def a_step(direction="action", *, timeout_s=30, attempt=1, age=timedelta(), **headers):
@@ -42,7 +45,8 @@ class Caller:
 
     def __init__(self, is_async, url, library=httpx):
         self.library = library
-        self.is_async, self.settings = is_async, {"base_url": url, "trust_env": False, "verify": TLS}
+        self.is_async = is_async
+        self.settings = {"base_url": url, "trust_env": False, "verify": TLS}
 
     def __call__(self, step=None, method="POST", url="/secret-path?token=secret-query", **options):
         return self.several(step, (method, url, options))[0]

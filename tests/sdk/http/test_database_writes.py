@@ -39,7 +39,8 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-REJECTED, UNKNOWN = "FAILED_PRECONDITION", "UNKNOWN"
+REJECTED = "FAILED_PRECONDITION"
+UNKNOWN = "UNKNOWN"
 
 
 @pytest.fixture
@@ -50,7 +51,8 @@ def short_wait(monkeypatch):
 @pytest.fixture
 def is_waiting(monkeypatch):
     """An event that is set when a refusal finds that it must wait."""
-    waiting, has_running_work = threading.Event(), DatabaseWrites.has_running_work.fget
+    waiting = threading.Event()
+    has_running_work = DatabaseWrites.has_running_work.fget
 
     def observed(self):
         if found := has_running_work(self):
@@ -64,7 +66,8 @@ def is_waiting(monkeypatch):
 class DjangoOrm:
     def __init__(self, database):
         self.alias = database.sessions
-        self.effect, self.guarded = partial(amends.django.effect, self.alias), partial(amends.django.atomic, self.alias)
+        self.effect = partial(amends.django.effect, self.alias)
+        self.guarded = partial(amends.django.atomic, self.alias)
 
     def execute(self, sql=INSERT):
         with connections[self.alias].cursor() as cursor:
@@ -79,10 +82,8 @@ class DjangoOrm:
 class SqlAlchemyOrm:
     def __init__(self, database, engine):
         self.engine = engine
-        self.effect, self.guarded = (
-            partial(barrier.effect, database.sessions),
-            partial(barrier.transaction, database.sessions),
-        )
+        self.effect = partial(barrier.effect, database.sessions)
+        self.guarded = partial(barrier.transaction, database.sessions)
 
     def execute(self, sql=INSERT):
         with self.transaction() as execute:
@@ -292,8 +293,11 @@ async def test_async_action(orm, in_thread):
 
 async def test_worker_that_a_step_started_serves_others_too(engine):
     """Their writes neither count for the step nor fail after its refusal. The step's own variables stay behind."""
-    write, variable, seen = SqlAlchemyOrm(SimpleNamespace(sessions=None), engine).execute, ContextVar("own"), []
-    started, written = asyncio.Event(), asyncio.Event()
+    write = SqlAlchemyOrm(SimpleNamespace(sessions=None), engine).execute
+    variable = ContextVar("own")
+    seen = []
+    started = asyncio.Event()
+    written = asyncio.Event()
 
     async def action():
         variable.set("the step's")
@@ -378,7 +382,8 @@ async def test_refusal_waits_for_the_work_beside_it(is_waiting, orm, engine, in_
 
 async def test_shared_batch_that_a_declined_step_scheduled_is_written(orm, engine):
     """The timer inherits the declined step's context, but its batch also holds the rows of other sagas."""
-    due, written = asyncio.Event(), asyncio.get_running_loop().create_future()
+    due = asyncio.Event()
+    written = asyncio.get_running_loop().create_future()
 
     def flush():
         if not due.is_set():
@@ -421,7 +426,8 @@ async def in_pool_with_result(work):
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor, in_thread_with_attribute, in_pool_with_result])
 async def test_watcher_keeps_no_finished_call_alive(engine, in_thread):
     """The results must go without a garbage collection, which large values do not trigger."""
-    alive, counts = WeakSet(), []
+    alive = WeakSet()
+    counts = []
 
     def read(argument):
         alive.update([argument, result := Result()])
@@ -453,7 +459,8 @@ async def test_refusal_waits_for_a_timer_thread(is_waiting, orm, engine):
 
 
 async def test_worker_task_that_a_refused_step_started_goes_on_writing(short_wait, orm, engine):
-    queue, workers = asyncio.Queue(), []
+    queue = asyncio.Queue()
+    workers = []
 
     async def work():
         while await queue.get():
@@ -532,7 +539,8 @@ async def test_refused_read_rolls_the_barrier_transaction_back(orm, engine):
 
 
 async def test_open_write_beside_the_request_of_a_barrier_effect(short_wait, orm, engine):
-    begun, go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go_on = threading.Event()
 
     def write():
         with orm.transaction() as execute:
@@ -599,7 +607,8 @@ async def test_seal_does_not_cover_what_another_process_may_have_written(orm, qu
                 seals.append(rejection)
                 raise
 
-    statuses, seals = [500, 402], []
+    statuses = [500, 402]
+    seals = []
     async with serve(action) as first, serve(action) as second:
         await first("action")
         await (second if restarts else first)("action", Step(saga_id="s-1", headers=(("amends-attempt", "2"),)))

@@ -95,7 +95,8 @@ def test_request_that_cannot_start_is_not_executed(call, api, closed_url):
 
 def test_exhausted_pool_is_not_executed(api):
     api.script.append(endless(200))
-    limits, timeout = httpx.Limits(max_connections=1), httpx.Timeout(30, pool=0.01)
+    limits = httpx.Limits(max_connections=1)
+    timeout = httpx.Timeout(30, pool=0.01)
     client = httpx.Client(base_url=api.url, limits=limits, timeout=timeout, verify=TLS, trust_env=False)
     with client, client.stream("GET", "/"), step_context(a_step()), pytest.raises(TryLater, match="PoolTimeout"):
         send(client, "POST", "/")
@@ -119,7 +120,8 @@ def test_headers(call, api):
     call(key_header=None)
     call(method="get", gone=bool)
     call(a_step("compensation"), use_action_key=True)
-    first, renamed = api.seen[0].headers, api.seen[1].headers
+    first = api.seen[0].headers
+    renamed = api.seen[1].headers
     assert [first[name] for name in ("traceparent", "tracestate", "baggage", "X-Own")] == [
         TRACEPARENT,
         "a=b",
@@ -142,7 +144,8 @@ def test_named_writes_keep_their_keys_in_any_order(call, api):
 
 def test_only_the_repeat_of_a_failed_write_shares_its_key(call, api):
     api.script += [reply(500), reply(200)]
-    one, other = ("POST", "/", {"json": 1}), ("POST", "/", {"json": 2})
+    one = ("POST", "/", {"json": 1})
+    other = ("POST", "/", {"json": 2})
     results = call.several(None, one, other, one, one)
     assert [type(each) for each in results] == [UNKNOWN, UNKNOWN, OK, UNKNOWN]
     assert "name=" in str(results[1])

@@ -191,7 +191,8 @@ def test_compensation_that_forgets_await_has_not_undone():
 @pytest.mark.slow
 def test_key_lifetime_runs_on_the_ledgers_clock():
     """The action's key expires during its retries. The compensation's own key is younger."""
-    client, lifetime = mocked({"/do": 500, "/undo": 500}, seen := []), timedelta(seconds=20)
+    client = mocked({"/do": 500, "/undo": 500}, seen := [])
+    lifetime = timedelta(seconds=20)
     times_s = {"/do": [], "/undo": []}
 
     async def post(path):
@@ -215,7 +216,9 @@ def test_wiring_fault_takes_only_wiring_codes():
     [(200, None, False), (422, StepRejected, False), (429, StepRejected, False), (500, HttpOutcomeUnknownError, True)],
 )
 def test_effect(status, error, is_undone):
-    service, undone, keys = Service("travel.Effects"), [], []
+    service = Service("travel.Effects")
+    undone = []
+    keys = []
 
     @service.step
     async def cancel(request: Stay) -> None:

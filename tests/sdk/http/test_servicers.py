@@ -63,7 +63,8 @@ async def test_rejection_code_after_a_write_is_an_unknown_outcome(engine, style,
 
 
 async def test_write_is_not_sent_if_the_compensation_needs_a_barrier_row(engine):
-    sent, sessions = [], sessionmaker(engine)
+    sent = []
+    sessions = sessionmaker(engine)
     api = httpx.Client(transport=httpx.MockTransport(lambda each: sent.append(each) or httpx.Response(200)))
 
     class Guarded(Points):

@@ -26,7 +26,8 @@ class Shop(Store):
 
     def chain(self, *nodes, subgraph=False, node_options=None, **options):
         """Compile nodes into a sequence. They are named n0, n1 and so on."""
-        builder, names = StateGraph(State), [f"n{number}" for number in range(len(nodes))]
+        builder = StateGraph(State)
+        names = [f"n{number}" for number in range(len(nodes))]
         for name, node in zip(names, nodes, strict=True):
             builder.add_node(name, node, **(node_options or {}))
         for edge in pairwise([START, *names]):
@@ -59,7 +60,8 @@ async def shop(tmp_path):
         AsyncSqliteSaver.from_conn_string(str(tmp_path / "graph.db")) as shop.saver,
     ):
         await shop.saver.conn.execute("PRAGMA synchronous = OFF")
-        shop.client, server = node.client, ParticipantServer("store", coordinator=node.address)
+        shop.client = node.client
+        server = ParticipantServer("store", coordinator=node.address)
         server.add(shop.service)
         async with server:
             await server.announced()

@@ -34,7 +34,8 @@ def order(saver, point="", drink="tea"):
 
 
 def run(client, graph, saga_id, **options):
-    config, day = {"configurable": {"thread_id": saga_id}}, timedelta(days=1)
+    config = {"configurable": {"thread_id": saga_id}}
+    day = timedelta(days=1)
     return run_graph(client, graph, {"notes": []}, config, saga_id=saga_id, idle_timeout=day, timeout=day, **options)
 
 

@@ -39,7 +39,8 @@ async def fails(state):
     raise KeyError("secret")
 
 
-YES, NO = Command(resume=True), Command(resume=False)
+YES = Command(resume=True)
+NO = Command(resume=False)
 
 
 def asks_twice(state):

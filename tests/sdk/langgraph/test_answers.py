@@ -212,7 +212,8 @@ async def test_update_that_a_paused_subgraph_node_would_ignore_is_refused(shop, 
 
 @pytest.mark.parametrize("blocking", [False, True])
 async def test_tool_calls_keep_their_own_answers_in_any_order(shop, blocking):
-    order, asked = ["tea", "car", "cup"], []
+    order = ["tea", "car", "cup"]
+    asked = []
 
     def decide(item: str):
         """Ask for approval."""
@@ -276,7 +277,8 @@ async def test_subgraph_that_a_node_invokes_twice_needs_two_answers(shop):
 
 @pytest.mark.parametrize("checkpointer", [None, True])
 async def test_plain_answer_that_a_node_gives_its_subgraph_is_not_reused(shop, checkpointer):
-    inputs, subgraphs = iter([{}, YES, {}]), [shop.chain(asks_twice, checkpointer=checkpointer)]
+    inputs = iter([{}, YES, {}])
+    subgraphs = [shop.chain(asks_twice, checkpointer=checkpointer)]
 
     async def resumes(state):
         await subgraphs[0].ainvoke(next(inputs))

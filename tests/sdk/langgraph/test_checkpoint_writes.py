@@ -84,12 +84,14 @@ async def test_reducer_does_not_change_a_stored_node_result(shop):
 
 
 async def test_input_can_be_repeated_after_a_node_has_changed_it(shop):
-    graph, given = chain(Loose, adds_fee, saver=shop.saver), {"value": ["tea"]}
+    graph = chain(Loose, adds_fee, saver=shop.saver)
+    given = {"value": ["tea"]}
     assert [(await shop.run(graph, given)).status for _ in range(2)] == ["paused", "paused"]
 
 
 async def test_message_that_each_turn_passes_again_is_added_once(shop):
-    graph, given = shop.chain(buys("tea")), {"messages": [HumanMessage("hello")]}
+    graph = shop.chain(buys("tea"))
+    given = {"messages": [HumanMessage("hello")]}
     assert [len((await shop.run(graph, given, saga_id=turn)).values["messages"]) for turn in "ab"] == [1, 1]
 
 
@@ -146,7 +148,8 @@ async def test_parallel_subgraphs_store_each_note_once(shop, monkeypatch):
 
 
 async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop):
-    began, released = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    released = asyncio.Event()
 
     async def thinks(_):
         if not began.is_set():
@@ -168,7 +171,9 @@ async def test_node_that_outlives_an_abort_leaves_the_next_saga_its_thread(shop)
 @pytest.mark.parametrize("in_subgraph", [False, True])
 async def test_turn_after_a_double_start_continues_the_committed_state(shop, ends, in_subgraph, monkeypatch):
     monkeypatch.setattr(lease, "LEASE_S", 0)
-    both, released, replies = asyncio.Barrier(2), asyncio.Event(), iter(["late", "first", "second"])
+    both = asyncio.Barrier(2)
+    released = asyncio.Event()
+    replies = iter(["late", "first", "second"])
 
     async def thinks(_):
         if (reply := next(replies)) != "second":
@@ -196,7 +201,8 @@ async def test_turn_after_a_double_start_continues_the_committed_state(shop, end
 @pytest.mark.parametrize("kind", ["node", "task", "with_retry", "subgraph", "with_fallbacks"])
 @pytest.mark.parametrize(("repeats", "status"), [(True, "compensated"), (False, "committed")])
 async def test_retry_must_not_repeat_a_change_in_place(shop, kind, repeats, status):
-    errors, policy = [ConnectionError()], RetryPolicy(initial_interval=0, jitter=False)
+    errors = [ConnectionError()]
+    policy = RetryPolicy(initial_interval=0, jitter=False)
 
     async def prices(state):
         if repeats or "fee" not in state["value"]:

@@ -144,7 +144,8 @@ async def test_node_that_update_state_restarts_must_repeat_its_steps(shop):
 @pytest.mark.parametrize("one_node", [False, True])
 async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_node, monkeypatch):
     monkeypatch.setattr(lease, "LEASE_S", 0)
-    choices, both = iter(["tea", "cup"]), asyncio.Barrier(2)
+    choices = iter(["tea", "cup"])
+    both = asyncio.Barrier(2)
 
     async def chooses(state):
         await both.wait()
@@ -162,7 +163,9 @@ async def test_concurrent_starts_that_choose_differently_roll_back(shop, one_nod
 
 async def test_concurrent_run_cannot_add_a_step_just_before_the_commit(shop, monkeypatch):
     monkeypatch.setattr(lease, "LEASE_S", 0)
-    checked, began, finish = asyncio.Event(), asyncio.Event(), GraphSaga.finish
+    checked = asyncio.Event()
+    began = asyncio.Event()
+    finish = GraphSaga.finish
 
     async def chooses(state):
         if began.is_set():
@@ -298,7 +301,8 @@ async def test_reads_under_one_name_keep_their_results_in_any_order(shop):
 
 async def test_committed_saga_reports_its_state_after_a_stalled_run_has_continued(shop, monkeypatch):
     monkeypatch.setattr(lease, "LEASE_S", 0)
-    began, committed = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    committed = asyncio.Event()
 
     async def chooses(state):
         if began.is_set():
@@ -325,7 +329,8 @@ async def test_parallel_tool_calls_need_their_own_names(shop):
 
 
 async def test_equal_input_is_a_repeat(shop):
-    graph, first = shop.chain(asks), {"notes": [{"a": 1, "b": 2}], "messages": [HumanMessage("hi")]}
+    graph = shop.chain(asks)
+    first = {"notes": [{"a": 1, "b": 2}], "messages": [HumanMessage("hi")]}
     for given in (first, first, {"messages": [HumanMessage("hi")], "notes": [{"b": 2, "a": 1}]}):
         assert (await shop.run(graph, given)).status == "paused"
     with pytest.raises(GraphRunError, match="another thread or input"):
@@ -435,7 +440,8 @@ async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second
     "how", ["runnable", "subgraph", "resumed", "task", "fallback", "batch", "loop", "task_loop", "tool", "tool_message"]
 )
 async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, second):
-    choices, errors = iter(["tea", second]), [ToolException()]
+    choices = iter(["tea", second])
+    errors = [ToolException()]
 
     async def chooses(state):
         await buy(next(choices))
@@ -492,7 +498,8 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
 
 
 async def test_node_that_handles_the_error_of_a_subgraph_keeps_its_steps(shop):
-    first, second = shop.chain(buys("tea"), fails, subgraph=True), shop.chain(buys("cup"), subgraph=True)
+    first = shop.chain(buys("tea"), fails, subgraph=True)
+    second = shop.chain(buys("cup"), subgraph=True)
 
     async def handles(state):
         with suppress(KeyError):

@@ -62,7 +62,8 @@ async def test_caught_interrupt_rolls_back_without_the_callbacks(shop, how):
         swallows()
 
     async def invokes(state, config):
-        graph, empty = graphs[0], {"callbacks": []}
+        graph = graphs[0]
+        empty = {"callbacks": []}
         with suppress(Exception):
             await {
                 "lambda": lambda: RunnableLambda(swallows).ainvoke({}, empty),

@@ -39,7 +39,8 @@ def agent(batches):
 
 @pytest.mark.parametrize("layout", ["loop", "parallel", "subgraph"])
 async def test_each_further_tool_call_costs_the_same(shop, monkeypatch, layout):
-    work, totals = Counter(), []
+    work = Counter()
+    totals = []
 
     def count(owner, name):
         def counted(*args, **options):

@@ -101,7 +101,8 @@ async def test_retried_node_must_repeat_its_steps(shop, attempts, status, left):
 
 
 async def test_node_that_times_out_in_a_step_gets_its_result_when_retried(shop):
-    released, attempts = asyncio.Event(), []
+    released = asyncio.Event()
+    attempts = []
     shop.on_take = lambda _: released.wait()
 
     async def slow(state):
@@ -136,7 +137,8 @@ async def test_cancelled_call_is_not_committed_beside_its_fallback(shop):
 
 
 async def test_failure_of_one_branch_undoes_the_step_that_another_is_in(shop):
-    began, released = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    released = asyncio.Event()
 
     async def on_take(item):
         began.set()
@@ -231,11 +233,13 @@ async def test_hidden_error_rolls_back(shop, hidden_by, pauses):
         with suppress(Exception):
             await buy("a", "cup")
 
-    second, options = [catches], None
+    second = [catches]
+    options = None
     if hidden_by == "handle_tool_errors":
         second = [model("order", a="cup"), ToolNode([order], handle_tool_errors=True)]
     if hidden_by == "error_handler":
-        second, options = [buys("a", "cup")], {"error_handler": lambda state: Command(goto="n2" if pauses else ())}
+        second = [buys("a", "cup")]
+        options = {"error_handler": lambda state: Command(goto="n2" if pauses else ())}
     run = await shop.start(shop.chain(buys("a", "tea"), *second, *[asks] * pauses, node_options=options))
     assert run.status == "compensated"
     assert type(run.error) is StepNameInUseError

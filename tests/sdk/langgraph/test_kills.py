@@ -37,7 +37,8 @@ async def test_each_effect_happens_once_or_is_undone(shop, tmp_path, monkeypatch
 @pytest.mark.parametrize("order", [1, -1])
 async def test_claim_is_stored_before_the_next_node_in_any_handler_order(shop, monkeypatch, order):
     """A kill in the next node must not lose the claim, or the resumed run would roll back."""
-    handlers, accepted = Tasks.handlers.func, []
+    handlers = Tasks.handlers.func
+    accepted = []
     monkeypatch.setattr(Tasks, "handlers", property(lambda tasks: handlers(tasks)[::order]))
 
     async def reads_records(state):

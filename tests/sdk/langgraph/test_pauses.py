@@ -46,7 +46,8 @@ def beside_a_question(action):
 
 @pytest.mark.parametrize("how", ["gather", "handoff", "tool"])
 async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
-    leave, question = Command(graph=Command.PARENT, goto="n2"), shop.chain(asks, subgraph=True)
+    leave = Command(graph=Command.PARENT, goto="n2")
+    question = shop.chain(asks, subgraph=True)
 
     async def gathers(state):
         await asyncio.gather(question.ainvoke(state), return_exceptions=True)
@@ -100,7 +101,8 @@ async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earli
             answered.set()
             await asyncio.Event().wait()
 
-    graph, answer = shop.chain(hangs_once), Command(update={"notes": ["tip"]}, resume=True)
+    graph = shop.chain(hangs_once)
+    answer = Command(update={"notes": ["tip"]}, resume=True)
     await shop.start(graph)
     if earlier:
         await shop.run(graph, Command(update={"notes": earlier}))
@@ -227,7 +229,8 @@ async def test_repeated_update_applies_once_and_passes_no_breakpoint(shop, stati
     "option", [{"interrupt_before": ["n1"]}, {"interrupt_after": ["n0"]}, {"interrupt_after": ["n1"]}]
 )
 async def test_answer_repeated_after_a_crash_stays_at_the_breakpoint_of_a_subgraph(shop, option):
-    subgraphs, stopped = [shop.chain(buys("tea"), lambda _: None, subgraph=True, **option)], asyncio.Event()
+    subgraphs = [shop.chain(buys("tea"), lambda _: None, subgraph=True, **option)]
+    stopped = asyncio.Event()
 
     async def hangs_at_the_breakpoint(state):
         try:
@@ -281,7 +284,8 @@ async def test_repeated_resume_does_not_pass_a_pause_that_no_call_has_returned(s
         "parallel": shop.chain(asks, fork.compile(), buys("tea")),
         "subgraph_breakpoint": shop.chain(stops) if second != "breakpoint" else None,
     }.get(second, stops)
-    given, stopped = None if "breakpoint" in second else YES, asyncio.Event()
+    given = None if "breakpoint" in second else YES
+    stopped = asyncio.Event()
 
     async def read(_):
         stopped.set()
@@ -343,7 +347,8 @@ async def test_new_update_does_not_pass_a_breakpoint_that_no_call_has_returned(s
 @pytest.mark.parametrize("item", ["tea", "cup"])
 @pytest.mark.parametrize("stop", ["crash", "n0", "n1"])
 async def test_subgraph_that_stopped_before_its_step_does_not_act_on_old_input(shop, stop, item):
-    items, began = iter(["tea", item]), asyncio.Event()
+    items = iter(["tea", item])
+    began = asyncio.Event()
 
     async def hangs_once(state):
         if stop == "crash" and not began.is_set():
@@ -424,7 +429,8 @@ async def test_resume_continues_the_subgraphs_of_the_last_retry(shop, checkpoint
     async def orders(state):
         await buy(state["notes"][-1])
 
-    subgraph, errors = shop.chain(asks, orders, checkpointer=checkpointer), [ConnectionError()]
+    subgraph = shop.chain(asks, orders, checkpointer=checkpointer)
+    errors = [ConnectionError()]
 
     async def calls_twice(state):
         await subgraph.ainvoke({"notes": ["tea"]})
@@ -439,7 +445,8 @@ async def test_resume_continues_the_subgraphs_of_the_last_retry(shop, checkpoint
 
 
 async def test_resume_replays_the_tasks_of_the_last_retry(shop):
-    items, errors = iter(["tea", "cup", "pot"]), [ConnectionError(), ConnectionError()]
+    items = iter(["tea", "cup", "pot"])
+    errors = [ConnectionError(), ConnectionError()]
 
     @task
     async def choose():
@@ -460,7 +467,8 @@ async def test_resume_replays_the_tasks_of_the_last_retry(shop):
 
 @pytest.mark.parametrize("pause", ["breakpoint", "question"])
 async def test_approval_of_a_retry_does_not_commit_the_choice_of_its_first_try(shop, pause):
-    items, errors = iter(["tea", "cup"]), [ConnectionError()]
+    items = iter(["tea", "cup"])
+    errors = [ConnectionError()]
 
     async def confirms(state):
         if pause == "question":

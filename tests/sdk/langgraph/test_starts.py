@@ -27,7 +27,9 @@ class Gate:
     """Holds the first call of an async method for which `when` is true."""
 
     def __init__(self, monkeypatch, owner, name, when=lambda *_: True):
-        self.reached, self.opened, method = asyncio.Event(), asyncio.Event(), getattr(owner, name)
+        self.reached = asyncio.Event()
+        self.opened = asyncio.Event()
+        method = getattr(owner, name)
 
         async def held(*args, **options):
             if not self.reached.is_set() and when(*args):
@@ -39,7 +41,8 @@ class Gate:
 
     async def holds(self, call):
         """Run a call until it reaches the gate or ends, and return its task."""
-        task, reached = asyncio.create_task(call), asyncio.create_task(self.reached.wait())
+        task = asyncio.create_task(call)
+        reached = asyncio.create_task(self.reached.wait())
         await asyncio.wait([task, reached], timeout=BOUND_S, return_when=asyncio.FIRST_COMPLETED)
         reached.cancel()
         return task
@@ -87,7 +90,8 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
         buy(item)
         return {"notes": [item]}
 
-    runs, shop.saver = [], InMemorySaver() if saver == "memory" else shop.saver
+    runs = []
+    shop.saver = InMemorySaver() if saver == "memory" else shop.saver
     chooses = blocks if node == "sync" else picks(runs)
     points = {
         "mark": (shop.saver, "aput", is_mark),
@@ -112,7 +116,8 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
 
 
 async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeypatch):
-    graph, gate = shop.chain(picks([]), asks), Gate(monkeypatch, shop.saver, "aput", is_input)
+    graph = shop.chain(picks([]), asks)
+    gate = Gate(monkeypatch, shop.saver, "aput", is_input)
     first = await gate.holds(shop.start(graph))
     try:
         with pytest.raises(WaitTimeoutError, match="still running"):
@@ -127,7 +132,8 @@ async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeyp
 
 @pytest.mark.parametrize("how", ["cancelled", "killed"])
 async def test_waiting_start_takes_over_from_one_that_has_stored_no_checkpoint(shop, monkeypatch, how):
-    graph, gate = shop.chain(buys("tea")), Gate(monkeypatch, Invocation, "invoke")
+    graph = shop.chain(buys("tea"))
+    gate = Gate(monkeypatch, Invocation, "invoke")
     first = await gate.holds(shop.start(graph))
     second = await (waiting := Gate(monkeypatch, shop.client, "get")).holds(shop.start(graph))
     with patch.object(lease.Turn, "_release", autospec=True, side_effect=lease.Turn._release) as release:
@@ -143,9 +149,12 @@ async def test_waiting_start_takes_over_from_one_that_has_stored_no_checkpoint(s
 
 async def test_slow_start_renews_its_lease_before_the_first_checkpoint(shop, monkeypatch):
     monkeypatch.setattr(lease, "RENEW_S", 0.01)
-    graph, gate = shop.chain(picks([])), Gate(monkeypatch, Invocation, "invoke")
+    graph = shop.chain(picks([]))
+    gate = Gate(monkeypatch, Invocation, "invoke")
     first = await gate.holds(shop.start(graph))
-    later, write, renewed = time.time() + 2 * lease.LEASE_S, shop.saver.aput_writes, asyncio.Event()
+    later = time.time() + 2 * lease.LEASE_S
+    write = shop.saver.aput_writes
+    renewed = asyncio.Event()
 
     async def watched(config, writes, *rest):
         await write(config, writes, *rest)
@@ -172,7 +181,10 @@ async def test_start_renews_only_the_lease_on_its_input_checkpoint_once_that_exi
             places.append("mark" if is_mark(config) else "input")
 
     monkeypatch.setattr(lease, "RENEW_S", 0.01)
-    go_on, places, later, write = asyncio.Event(), [], time.time() + 2 * lease.LEASE_S, shop.saver.aput_writes
+    go_on = asyncio.Event()
+    places = []
+    later = time.time() + 2 * lease.LEASE_S
+    write = shop.saver.aput_writes
     graph = shop.chain(slow)
     with patch.object(lease, "time", wraps=time) as clock, patch.object(shop.saver, "aput_writes", watched):
         clock.time.return_value = later
@@ -186,7 +198,8 @@ async def test_start_renews_only_the_lease_on_its_input_checkpoint_once_that_exi
 
 
 async def test_start_that_has_waited_does_not_take_the_thread_from_another_saga(shop, monkeypatch):
-    graph, gate = shop.chain(asks), Gate(monkeypatch, Invocation, "invoke")
+    graph = shop.chain(asks)
+    gate = Gate(monkeypatch, Invocation, "invoke")
     first = await gate.holds(shop.start(graph))
     second = await (waiting := Gate(monkeypatch, shop.client, "get")).holds(shop.start(graph))
     first.cancel()

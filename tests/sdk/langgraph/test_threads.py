@@ -81,7 +81,8 @@ async def test_interrupted_node_must_repeat_its_steps(shop, second, status):
 @pytest.mark.parametrize("option", [{"interrupt_before": ["n1"]}, {"interrupt_after": ["n0"]}])
 async def test_static_breakpoint_pauses_and_a_repeated_start_does_not_pass_it(shop, where, option):
     graph = shop.chain(buys("tea"), buys("cup"), subgraph=where == "subgraph", **({} if where == "call" else option))
-    graph, options = shop.chain(graph) if where == "subgraph" else graph, option if where == "call" else {}
+    graph = shop.chain(graph) if where == "subgraph" else graph
+    options = option if where == "call" else {}
     for _ in range(2):
         assert (await shop.start(graph, **options)).status == "paused"
         assert shop.log == ["tea"]
@@ -151,7 +152,9 @@ async def test_resume_waits_for_the_lease_of_a_killed_run(shop, paused):
 
 @pytest.mark.parametrize("given", [{"notes": []}, None], ids=["input", "none"])
 async def test_call_waits_for_a_running_start(shop, given):
-    starts, began, released = [], asyncio.Event(), asyncio.Event()
+    starts = []
+    began = asyncio.Event()
+    released = asyncio.Event()
 
     async def plans(state):
         starts.append(state)
@@ -182,7 +185,10 @@ async def test_ended_saga_is_reported_without_the_lease(shop, paused):
 @pytest.mark.parametrize("other", [YES, {"notes": []}], ids=["refused", "repeated"])
 async def test_none_passes_a_breakpoint_behind_a_call_that_ran_no_node(shop, other, monkeypatch):
     await shop.start(graph := shop.chain(buys("tea"), buys("cup"), interrupt_before=["n1"]))
-    holding, polled, notes, prepare = asyncio.Event(), asyncio.Event(), Thread.notes, Invocation.prepare
+    holding = asyncio.Event()
+    polled = asyncio.Event()
+    notes = Thread.notes
+    prepare = Invocation.prepare
 
     async def held_prepare(invocation):
         holding.set()
@@ -236,7 +242,9 @@ async def test_first_of_two_conflicting_answers_wins(shop):
 @pytest.mark.parametrize("given", [None, {"notes": []}, YES], ids=["none", "input", "answer"])
 @pytest.mark.parametrize(("second", "status"), [("cup", "paused"), ("pot", "compensated")])
 async def test_cancelled_run_decides_nothing_and_continues(shop, given, second, status):
-    began, released, choices = asyncio.Event(), asyncio.Event(), iter(["cup", second])
+    began = asyncio.Event()
+    released = asyncio.Event()
+    choices = iter(["cup", second])
 
     async def chooses(state):
         await buy(next(choices))
@@ -259,7 +267,8 @@ async def test_cancelled_run_decides_nothing_and_continues(shop, given, second, 
 
 
 async def test_step_waits_until_its_checkpoint_is_stored(shop, monkeypatch):
-    put, seen = shop.saver.aput, []
+    put = shop.saver.aput
+    seen = []
 
     async def slow_put(*args):
         for _ in range(5):
@@ -270,7 +279,8 @@ async def test_step_waits_until_its_checkpoint_is_stored(shop, monkeypatch):
         seen.append((await graph.aget_state(shop.config)).next)
 
     monkeypatch.setattr(shop.saver, "aput", slow_put)
-    graph, shop.on_take = shop.chain(buys("tea"), buys("cup")), on_take
+    graph = shop.chain(buys("tea"), buys("cup"))
+    shop.on_take = on_take
     assert (await shop.start(graph)).status == "committed"
     assert seen == [("n0",), ("n1",)]
 
@@ -326,7 +336,8 @@ async def test_second_order_on_a_thread_needs_its_own_saga(shop, paused):
 
 
 async def test_resume_remembers_how_the_saga_must_end(shop):
-    graph, then = shop.chain(buys("tea"), asks), lambda _: [take(Item("mail"))]
+    graph = shop.chain(buys("tea"), asks)
+    then = lambda _: [take(Item("mail"))]
     await shop.start(graph, required_steps=["charge"], then=then)
     with pytest.raises(GraphRunError, match="pass then again"):
         await shop.run(graph, YES)
@@ -360,7 +371,8 @@ async def test_steps_of_lost_checkpoints_are_remembered_after_a_crash(shop, paus
 
 
 async def test_repeated_start_reports_a_saga_that_retention_has_purged(shop, tmp_path):
-    url, settings = f"sqlite:///{tmp_path}/purged.db", {"retention_s": 1, "sweep_interval_s": 0.1}
+    url = f"sqlite:///{tmp_path}/purged.db"
+    settings = {"retention_s": 1, "sweep_interval_s": 0.1}
     async with amends.embedded(url, services=[shop.service], settings=settings) as shop.client, asyncio.timeout(30):
         await shop.start(graph := shop.chain(buys("tea")))
         while not (await shop.client.get("s")).purged:
@@ -415,7 +427,8 @@ async def test_commit_from_attach_is_not_reported_as_the_end_of_the_graph(shop, 
 
 
 async def test_failed_commit_is_not_completed_after_an_edit_or_without_its_pivot(shop):
-    graph, pivot = shop.chain(buys("tea")), lambda _: take(Item("cup"))
+    graph = shop.chain(buys("tea"))
+    pivot = lambda _: take(Item("cup"))
     with patch.object(GraphSaga, "_commit", side_effect=asyncio.CancelledError), pytest.raises(asyncio.CancelledError):
         await shop.start(graph, pivot=pivot)
     await graph.aupdate_state(shop.config, {"notes": ["too late"]})

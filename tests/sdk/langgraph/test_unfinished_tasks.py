@@ -177,7 +177,8 @@ async def test_task_that_succeeds_or_whose_error_is_handled_commits(shop, how):
 @pytest.mark.parametrize("restart", ["retry", "interrupt"])
 @pytest.mark.parametrize("second", ["tea", "cup", None])
 async def test_restarted_caller_must_repeat_its_task(shop, restart, second, nested):
-    choices, errors = iter(["tea", second]), [ConnectionError()] * (restart == "retry")
+    choices = iter(["tea", second])
+    errors = [ConnectionError()] * (restart == "retry")
 
     @task
     async def reserve(name):
@@ -200,7 +201,9 @@ async def test_restarted_caller_must_repeat_its_task(shop, restart, second, nest
 
 @pytest.mark.parametrize("how", ["handoff", "answered_handoff", "cancelled", "tool"])
 async def test_subgraph_that_is_left_before_its_other_branch_asks_rolls_back(shop, how):
-    began, released, leave = asyncio.Event(), asyncio.Event(), Command(graph=Command.PARENT, goto="n2")
+    began = asyncio.Event()
+    released = asyncio.Event()
+    leave = Command(graph=Command.PARENT, goto="n2")
 
     async def prepare(state):
         began.set()
@@ -326,7 +329,8 @@ async def test_second_error_of_a_gather_rolls_back_and_names_the_fix(shop):
 
 @pytest.mark.parametrize("stop", ["interrupt", "crash"])
 async def test_task_that_outlives_its_caller_and_is_never_resumed_does_not_commit(shop, forgotten, stop):
-    began, stored = asyncio.Event(), asyncio.Event()
+    began = asyncio.Event()
+    stored = asyncio.Event()
 
     @task
     async def approval():

@@ -26,7 +26,8 @@ class Journal:
     """A publisher whose broker is a file."""
 
     def __init__(self, path: Path, limit: int) -> None:
-        self._path, self._limit = path, limit
+        self._path = path
+        self._limit = limit
         self._count = 0
 
     async def publish(self, event: Event) -> None:

@@ -113,7 +113,8 @@ async def test_a_compensation_publishes_too(database: OutboxDatabase, participan
         publish("orders", current_step().saga_id, StringValue(value="cancelled"))
         return barred.take_effect_out(session)
 
-    participant.handlers.do, participant.handlers.undo = placed, cancelled
+    participant.handlers.do = placed
+    participant.handlers.undo = cancelled
     step = barred.Step(saga_id="order-1")
     await participant.undo(barred.Step(saga_id="order-0"))
     await participant.do(step)

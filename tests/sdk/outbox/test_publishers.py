@@ -69,7 +69,8 @@ async def test_broker_keeps_events_in_order(broker: Broker) -> None:
 
 async def test_duplicate_event_is_dropped(broker: Broker) -> None:
     """O2: publishing an event again, also after another, succeeds and leaves one."""
-    first, second = event(1), event(2)
+    first = event(1)
+    second = event(2)
     for each in (first, second, first, second):
         await broker.publisher.publish(each)
     assert await broker.arrived() == [("orders.placed", b"1"), ("orders.placed", b"2")]

@@ -126,7 +126,9 @@ class Hanging(MemoryPublisher):
     def __init__(self, *keys: str) -> None:
         super().__init__()
         self.keys = frozenset(keys)
-        self.hangs, self.released, self.cancelled = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.hangs = asyncio.Event()
+        self.released = asyncio.Event()
+        self.cancelled = asyncio.Event()
 
     async def publish(self, event: Event) -> None:
         """See `Publisher`."""
@@ -341,7 +343,8 @@ async def test_error_text_with_nul_is_recorded(database: OutboxDatabase) -> None
 async def test_relay_ignores_date_style_and_time_zone(postgres_database: str) -> None:
     url = postgres_database.replace("postgresql:", "postgresql+psycopg:")
     database = OutboxDatabase(f"{url}?options=-cDateStyle%3DSQL,DMY+-cTimeZone%3DAsia/Tokyo", threaded=True)
-    publisher, before = MemoryPublisher(), datetime.now(UTC)
+    publisher = MemoryPublisher()
+    before = datetime.now(UTC)
     await database.publish("a", "first")
     async with Relay(database.sessions, publisher):
         [event] = await publisher.received(1)

@@ -41,7 +41,8 @@ async def test_only_committed_starts_run_and_each_runs_once(tmp_path, sync):
     async with outbox.Relay(sessions, broker):
         await eventually(lambda: "Pass client=" in str(errors()), what="a relay without a client keeps the start")
     async with in_process_coordinator(tmp_path) as node:
-        server, blocking = ParticipantServer("bank", coordinator=node.address), SyncSagaClient(node.address)
+        server = ParticipantServer("bank", coordinator=node.address)
+        blocking = SyncSagaClient(node.address)
         server.add(bank)
         async with server, outbox.Relay(sessions, broker, client=blocking if sync else node.client):
             await eventually(lambda: not errors(), what="the outbox is empty")

@@ -92,7 +92,8 @@ async def health_of(channel: grpc.aio.Channel, service: str) -> str:
     return str(health_pb2.HealthCheckResponse.ServingStatus.Name(status))
 
 
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 LONG_S = 10
 

@@ -196,7 +196,8 @@ async def test_code_that_looks_like_a_rejection_gets_a_warning(code, warns, capl
 
 async def test_a_deadline_cancels_the_handler() -> None:
     """S4."""
-    cancelled, left_s = asyncio.Event(), []
+    cancelled = asyncio.Event()
+    left_s = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         left_s.append(current_step().time_remaining())
@@ -259,7 +260,8 @@ async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> No
 
 async def test_call_over_capacity_is_not_executed() -> None:
     """L2."""
-    begun, go_on = asyncio.Event(), asyncio.Event()
+    begun = asyncio.Event()
+    go_on = asyncio.Event()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         begun.set()

@@ -58,7 +58,8 @@ ORIGINAL = {
 
 @asynccontextmanager
 async def coordinator(url):
-    stopping, address = asyncio.Event(), asyncio.get_running_loop().create_future()
+    stopping = asyncio.Event()
+    address = asyncio.get_running_loop().create_future()
     settings = bootstrap.Settings.load(ledger_url=url, port=0)
     serving = asyncio.create_task(bootstrap.serve(settings, ready=address.set_result, stopping=stopping))
     try:
@@ -225,7 +226,8 @@ def test_sagas_with_one_name_keep_every_signal_and_have_no_known_output():
 
 
 async def test_check_asks_for_an_unclear_participant_and_refuses_a_mistyped_one():
-    old, unrelated = version(**ORIGINAL).module, version().module
+    old = version(**ORIGINAL).module
+    unrelated = version().module
     async with coordinator("memory:") as address, SagaClient(address) as client:
         async with serving(address, old):
             await start_and_charge(client, old.saga, old.Order())
@@ -253,7 +255,8 @@ async def test_validators_are_compared_with_the_code_that_ran():
         SagaClient(address) as client,
         grpc.aio.insecure_channel(address) as channel,
     ):
-        registry, instance = RegistryServiceStub(channel), {"instance_id": "first", "address": address}
+        registry = RegistryServiceStub(channel)
+        instance = {"instance_id": "first", "address": address}
         request = RegisterParticipantRequest(name="till", instance=instance, **described(first))
         await registry.RegisterParticipant(first.renamed(request, code.__name__))
         await registry.DeregisterParticipant(DeregisterParticipantRequest(name="till", instance_id="first"))

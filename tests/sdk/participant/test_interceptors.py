@@ -33,7 +33,8 @@ Continuation: TypeAlias = Callable[[grpc.HandlerCallDetails], Awaitable["Handler
 
 REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 SECRET = "4111-1111-1111-1111"
-OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
+OK = grpc.StatusCode.OK
+UNKNOWN = grpc.StatusCode.UNKNOWN
 
 
 class Authenticating(grpc.aio.ServerInterceptor):
@@ -87,7 +88,8 @@ class Failing(grpc.aio.ServerInterceptor):
     """Raises at a chosen point: before the call, or around its handler."""
 
     def __init__(self, fault: Callable[[], BaseException], *, around: bool) -> None:
-        self._fault, self._around = fault, around
+        self._fault = fault
+        self._around = around
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -160,7 +162,8 @@ async def test_interceptors_see_every_call_as_in_any_server() -> None:
             raise Rejected("sold out")
         return ReserveResponse(reservation_id="r-1")
 
-    counting, word = Counting(), ("authorization", "Bearer word")
+    counting = Counting()
+    word = ("authorization", "Bearer word")
     async with intercepted(Authenticating(), counting, behaviour=behaviour) as channel:
         denied = await reserve(channel, as_step("order-1"), sku="stolen")
         passed = await reserve(channel, (*as_step("order-1"), word), sku="ten")

@@ -10,7 +10,8 @@ from tests.support.participant.calls import as_step
 
 pytestmark = pytest.mark.unit
 
-DONE, DECLINED = Answer(b"done"), wire.rejected(Rejected("no funds"), participant="desk")
+DONE = Answer(b"done")
+DECLINED = wire.rejected(Rejected("no funds"), participant="desk")
 
 
 def attempt(number, unknown="", **others):
@@ -43,7 +44,8 @@ def test_rejection_is_sealed_only_if_no_attempt_ran_elsewhere(unknown, is_sealed
 
 
 def test_oldest_result_makes_room():
-    results, large = LateResults(), Answer(bytes(LIMIT_BYTES // 2))
+    results = LateResults()
+    large = Answer(bytes(LIMIT_BYTES // 2))
     for saga_id in "ab":
         results.keep(attempt(1, saga_id=saga_id), large, is_lost=True)
     assert [results.take(attempt(2, saga_id=saga_id)) is large for saga_id in "ab"] == [False, True]

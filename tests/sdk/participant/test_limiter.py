@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 def burst(limit, count, *, remaining_s=30.0, threads=1):
     """Start calls that never end. Return when each started or was turned away, and its error."""
-    limiter, method = Limiter(threads), SimpleNamespace(name="Send", sync=False, limits=(limit,))
+    limiter = Limiter(threads)
+    method = SimpleNamespace(name="Send", sync=False, limits=(limit,))
     step = SimpleNamespace(direction=Direction.ACTION, time_remaining=lambda: remaining_s)
 
     async def call():

@@ -17,7 +17,8 @@ from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from tests.sdk.participant.plain_client import reserve, serving
 from tests.support.participant.calls import RESERVE, ReserveContext, as_step
 
-ABORTED, OK = grpc.StatusCode.ABORTED, grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
+OK = grpc.StatusCode.OK
 
 
 async def test_another_request_under_a_key_does_not_run() -> None:
@@ -65,7 +66,9 @@ async def test_fifty_mixed_calls_at_once_run_one_body_at_a_time() -> None:
 
 async def test_duplicate_waits_for_cancelled_handler_to_finish() -> None:
     """S2, S5."""
-    began, goes_on, events = asyncio.Event(), asyncio.Event(), list[str]()
+    began = asyncio.Event()
+    goes_on = asyncio.Event()
+    events = list[str]()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         if began.is_set():

@@ -72,7 +72,8 @@ def serving(request, tmp_path):
 
 async def test_wait_for_a_thread_uses_no_timeout(serving):
     """S12: the queue is longer than the timeout."""
-    service, attempts = new_service(timeout_s=5), []
+    service = new_service(timeout_s=5)
+    attempts = []
 
     @service.step
     def pay(job: Job) -> None:
@@ -85,7 +86,9 @@ async def test_wait_for_a_thread_uses_no_timeout(serving):
 
 
 async def test_full_threads_do_not_limit_async_steps(serving):
-    service, done, together = new_service(), threading.Event(), asyncio.Barrier(10)
+    service = new_service()
+    done = threading.Event()
+    together = asyncio.Barrier(10)
 
     @service.step
     def block(job: Job) -> None:
@@ -228,7 +231,8 @@ async def test_step_that_hangs_does_not_fill_the_capacity(tmp_path, concurrency,
 @pytest.mark.parametrize("declines", [False, True])
 async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
     """S2: the run outlasts two attempts."""
-    service, runs = new_service(timeout_s=2), []
+    service = new_service(timeout_s=2)
+    runs = []
 
     @service.step
     def pay(job: Job) -> None:
@@ -249,7 +253,8 @@ async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
 @pytest.mark.parametrize("style", ["declared", "client-driven"])
 async def test_steps_that_wait_for_sagas_free_their_threads(serving, style):
     """L2."""
-    service, runs = new_service(), Counter()
+    service = new_service()
+    runs = Counter()
 
     @service.step
     def ship(job: Job) -> None:
@@ -288,8 +293,11 @@ async def test_wait_for_a_saga_under_the_same_concurrency_is_refused(serving):
 
 async def test_compensations_go_first_within_a_steps_concurrency(serving):
     """The queue of actions stands still until the first saga has begun its rollback."""
-    service, calls, only_one = new_service(), [], threading.Lock()
-    queued, rolling_back = threading.Event(), threading.Event()
+    service = new_service()
+    calls = []
+    only_one = threading.Lock()
+    queued = threading.Event()
+    rolling_back = threading.Event()
 
     def use(name, job):
         calls.append(name if only_one.acquire(blocking=False) else "overlap")
@@ -325,7 +333,8 @@ async def test_compensations_go_first_within_a_steps_concurrency(serving):
 
 
 async def test_rate_spaces_the_calls_of_a_service(serving):
-    service, attempts = new_service(rate=20), []
+    service = new_service(rate=20)
+    attempts = []
 
     @service.step
     async def pay(job: Job) -> None:
@@ -339,7 +348,8 @@ async def test_rate_spaces_the_calls_of_a_service(serving):
 
 
 async def test_abort_withdraws_a_call_that_waits_for_its_turn(serving):
-    service, calls = new_service(), []
+    service = new_service()
+    calls = []
 
     @service.step(rate=1 / 3600)
     async def hold(job: Job) -> None:
@@ -364,7 +374,9 @@ async def test_abort_withdraws_a_call_that_waits_for_its_turn(serving):
 
 async def test_stop_leaves_queued_calls_unsent(tmp_path):
     """After an unknown attempt, the pivot's decline would need an operator. The queue outlasts half the grace."""
-    service, runs, started = new_service(), [], threading.Event()
+    service = new_service()
+    runs = []
+    started = threading.Event()
 
     @service.step
     def pay(job: Job) -> None:
@@ -373,7 +385,9 @@ async def test_stop_leaves_queued_calls_unsent(tmp_path):
         work(0.2 if is_slow else 0)
         raise Rejected("no funds")
 
-    saga, url, is_slow = saga_of(pivot=pay), ledger_file(tmp_path / "ledger.db"), True
+    saga = saga_of(pivot=pay)
+    url = ledger_file(tmp_path / "ledger.db")
+    is_slow = True
     async with amends.embedded(url, services=[service], threads=1) as client:
         handles = await asyncio.gather(*(client.start(saga, Job(number)) for number in range(40)))
         started.set()

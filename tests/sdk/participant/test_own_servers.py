@@ -118,7 +118,8 @@ async def test_context_abort_and_set_code_pass_through_sync_server() -> None:
 
 async def test_step_without_deadline_can_wait() -> None:
     """S2: the sync server's huge time_remaining must not be used as a timeout."""
-    begun, go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go_on = threading.Event()
     engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
     barrier.TABLES.create_all(engine)
 
@@ -187,7 +188,9 @@ def test_sync_server_masks_exceptions_of_non_steps(kind: str) -> None:
 
 async def test_sync_server_enforces_keys_and_capacity() -> None:
     """S2."""
-    began, goes_on, ran = threading.Event(), threading.Event(), list[str]()
+    began = threading.Event()
+    goes_on = threading.Event()
+    ran = list[str]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         ran.append(f"{current_step().attempt} begins")
@@ -213,7 +216,8 @@ async def test_sync_server_enforces_keys_and_capacity() -> None:
 
 async def test_guard_runs_in_sync_server_thread() -> None:
     """S4."""
-    guard, threads = RecordingGuard(None), list[int]()
+    guard = RecordingGuard(None)
+    threads = list[int]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         current_step().state.guard = guard
@@ -231,7 +235,8 @@ async def test_guard_runs_in_sync_server_thread() -> None:
 
 async def test_wait_idle_covers_handler_threads() -> None:
     """S5."""
-    began, goes_on = threading.Event(), threading.Event()
+    began = threading.Event()
+    goes_on = threading.Event()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         began.set()

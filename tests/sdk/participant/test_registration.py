@@ -94,7 +94,8 @@ async def test_renews_after_a_third_of_the_lease() -> None:
 
 async def test_registers_with_a_coordinator_that_starts_later(caplog: pytest.LogCaptureFixture) -> None:
     """L1: the failure is logged once, not per attempt."""
-    port, registry = free_port(), Registry()
+    port = free_port()
+    registry = Registry()
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with inventory(port) as server:
             await eventually(lambda: "is not announced" in caplog.text, what="a line that says so")
@@ -109,7 +110,8 @@ async def test_registers_with_a_coordinator_that_starts_later(caplog: pytest.Log
 
 async def test_lost_connection_triggers_early_renewal(caplog: pytest.LogCaptureFixture) -> None:
     """L1."""
-    before, after = Registry(), Registry()
+    before = Registry()
+    after = Registry()
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with serving_registry(before) as port:
             server = inventory(port)

@@ -76,7 +76,9 @@ async def test_lifecycle_misuse_is_an_error() -> None:
 
 async def test_stop_finishes_running_calls_before_deregistering() -> None:
     """S4."""
-    begun, go_on, registry = asyncio.Event(), asyncio.Event(), Registry()
+    begun = asyncio.Event()
+    go_on = asyncio.Event()
+    registry = Registry()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         begun.set()
@@ -131,7 +133,8 @@ async def test_stop_turns_new_steps_away_before_the_port_closes(monkeypatch) -> 
 
 async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None:
     """S4."""
-    begun, cleaned_up = asyncio.Event(), asyncio.Event()
+    begun = asyncio.Event()
+    cleaned_up = asyncio.Event()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         begun.set()
@@ -157,7 +160,8 @@ async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None
 
 async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture) -> None:
     """L1."""
-    begun, go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go_on = threading.Event()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         begun.set()

@@ -19,7 +19,8 @@ def undo_by_key(request, response):
 
 
 def test_parse_is_repeated_if_another_thread_disturbed_it(monkeypatch):
-    parse, calls = ast.parse, []
+    parse = ast.parse
+    calls = []
     own_thread = threading.get_ident()
 
     def fail_every_other_call(source):
@@ -32,7 +33,8 @@ def test_parse_is_repeated_if_another_thread_disturbed_it(monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(ast, "parse", fail_every_other_call)
-        skips, outline = may_skip_on_none(undo_by_key, lambda names: False), outline_of(undo_by_key)
+        skips = may_skip_on_none(undo_by_key, lambda names: False)
+        outline = outline_of(undo_by_key)
     assert not skips
     assert "cancel" in outline
     assert len(calls) == 4

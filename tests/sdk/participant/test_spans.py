@@ -37,13 +37,15 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.telemetry
 
-TRACE_ID, ATTEMPT_ID = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
+ATTEMPT_ID = "b7ad6b7169203331"
 TRACED = as_step(traceparent=f"00-{TRACE_ID}-{ATTEMPT_ID}-01")
 
 
 @pytest.fixture
 def exported(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
-    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(tracing, "_tracer", provider.get_tracer("test"))
     return exporter
@@ -185,7 +187,8 @@ async def test_baggage_and_tracestate_reach_downstream_calls(traced):
 
 @pytest.mark.parametrize(("sampler", "span_count"), [(DEFAULT_ON, 0), (ALWAYS_ON, 1)])
 async def test_unsampled_call_starts_a_span_only_if_the_sampler_ignores_the_parent(monkeypatch, sampler, span_count):
-    provider, downstream = TracerProvider(sampler, shutdown_on_exit=False), {}
+    provider = TracerProvider(sampler, shutdown_on_exit=False)
+    downstream = {}
     tracer = Mock(wraps=provider.get_tracer("test"))
     monkeypatch.setattr(tracing, "_tracer", tracer)
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)

@@ -75,7 +75,8 @@ async def test_base_exception_in_thread_fails_only_its_call() -> None:
         raise ends[-1]
 
     while ends:
-        answer, end = await answer_of_plain(behaviour), ends.pop()
+        answer = await answer_of_plain(behaviour)
+        end = ends.pop()
         assert answer.code == grpc.StatusCode.UNKNOWN
         assert f"raised {end.__name__}" in answer.text
 
@@ -137,8 +138,10 @@ async def test_sync_handler_gets_sync_context() -> None:
 
 async def test_blocked_thread_does_not_block_other_calls() -> None:
     """L2."""
-    at_once, released = threading.Semaphore(0), threading.Event()
-    most, now = 0, 0
+    at_once = threading.Semaphore(0)
+    released = threading.Event()
+    most = 0
+    now = 0
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         nonlocal most, now
@@ -171,7 +174,9 @@ async def _release(channel: grpc.aio.Channel) -> grpc.StatusCode:
 
 async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
     """S2, S5."""
-    began, goes_on, told = threading.Event(), threading.Event(), threading.Event()
+    began = threading.Event()
+    goes_on = threading.Event()
+    told = threading.Event()
     active: list[bool] = []
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -206,7 +211,9 @@ async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
 
 async def test_call_without_a_free_thread_is_turned_away() -> None:
     """S5."""
-    began, goes_on, ran = threading.Event(), threading.Event(), list[str]()
+    began = threading.Event()
+    goes_on = threading.Event()
+    ran = list[str]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         ran.append(request.sku)
@@ -236,7 +243,8 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
 
 async def test_guard_runs_in_handler_thread() -> None:
     """S4."""
-    guard, threads = RecordingGuard(None), set[int]()
+    guard = RecordingGuard(None)
+    threads = set[int]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         served = current_step().state.served
@@ -261,7 +269,8 @@ class SlowGuard(RecordingGuard):
 
     def __init__(self) -> None:
         super().__init__(None)
-        self.commits, self.may_end = asyncio.Event(), asyncio.Event()
+        self.commits = asyncio.Event()
+        self.may_end = asyncio.Event()
         self.committed = False
 
     async def returned(  # type: ignore[override] # a handler on the loop has an asynchronous guard

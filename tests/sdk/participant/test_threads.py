@@ -32,7 +32,9 @@ async def test_wait_survives_repeated_cancellation() -> None:
 
 async def test_cancellation_propagates_after_thread_ends() -> None:
     """S5."""
-    begun, goes_on, abandoned = threading.Event(), threading.Event(), list[bool]()
+    begun = threading.Event()
+    goes_on = threading.Event()
+    abandoned = list[bool]()
 
     async def course() -> str:
         begun.set()

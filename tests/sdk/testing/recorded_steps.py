@@ -87,7 +87,8 @@ class At(NoFault):
 
     def __init__(self, place: str, play: Play) -> None:
         self.rehearsal: Rehearsal
-        self._place, self._play = place, play
+        self._place = place
+        self._play = play
 
     async def call(self, site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:
         """See `Fault`."""

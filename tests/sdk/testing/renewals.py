@@ -21,7 +21,10 @@ class Card:
 
 
 shop = Service("renewals.Shop")
-seats, released, charges, mails = set(), set(), set(), set()
+seats = set()
+released = set()
+charges = set()
+mails = set()
 
 
 @shop.step

@@ -133,7 +133,8 @@ def test_duplicate_requests_share_one_attempt() -> None:
 
 def test_request_can_arrive_after_the_saga_ends() -> None:
     """The handler gets its full timeout, and its reply is discarded."""
-    servicer, remaining = Steps(refuses={"b"}), list[float | None]()
+    servicer = Steps(refuses={"b"})
+    remaining = list[float | None]()
 
     class Watching(Steps):
         async def Do(self, request: DoRequest, context: Context) -> DoResponse:
@@ -198,7 +199,9 @@ class Writing(NoFault):
         self, when: Callable[[WriteSite], bool], *, before: bool, orphans: Orphans = Orphans.CANCELLED
     ) -> None:
         self.rehearsal: Rehearsal
-        self._when, self._before, self._orphans = when, before, orphans
+        self._when = when
+        self._before = before
+        self._orphans = orphans
         self._struck = False
 
     async def write(self, site: WriteSite, commit: Callable[[], Awaitable[T]]) -> T:
@@ -392,7 +395,8 @@ class Work:
     verdict = None
 
     def __init__(self, servicer: Steps, name: str) -> None:
-        self._servicer, self._name = servicer, name
+        self._servicer = servicer
+        self._name = name
 
     async def returned(self, response: Message, *, abort_reason: bytes | None) -> Stored:
         """See `Guard`."""

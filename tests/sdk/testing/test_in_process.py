@@ -116,7 +116,8 @@ async def deny(_: bytes, context: Context) -> None:
 async def network(*interceptors: grpc.aio.ServerInterceptor) -> AsyncGenerator[grpc.aio.Channel]:
     """A channel over a network to the servicer."""
     stand_before = (ErrorMaskingInterceptor("steps"), *interceptors) if interceptors else ()
-    server, threads = grpc.aio.server(interceptors=stand_before), HandlerThreads(1)
+    server = grpc.aio.server(interceptors=stand_before)
+    threads = HandlerThreads(1)
     calls = StepCalls("steps", capacity=0, in_flight=CallsInFlight())
     server.add_generic_rpc_handlers((ServedCalls(calls, services=read_servicer(Behaving()), threads=threads),))
     port = server.add_insecure_port("127.0.0.1:0")
@@ -180,7 +181,8 @@ async def test_invalid_calls_match_network_grpc(path: str, request_: bytes) -> N
 @pytest.mark.parametrize("mood", ["passes", "denies", "raises"])
 async def test_interceptors_match_network_grpc(mood: str) -> None:
     """Their errors are masked as on a real server."""
-    here, there = ScriptedInterceptor(), ScriptedInterceptor()
+    here = ScriptedInterceptor()
+    there = ScriptedInterceptor()
     request = DoRequest(name="good").SerializeToString()
     async with network(there) as grpc_channel, in_process(here) as in_process_channel:
         assert await call_result(in_process_channel, DO, request, mood=mood) == await call_result(

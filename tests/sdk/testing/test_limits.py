@@ -38,7 +38,8 @@ def post(ran, **limit):
 
 
 def parallel(**options):
-    saga, steps = Saga("parallel", input=Order), post([])
+    saga = Saga("parallel", input=Order)
+    steps = post([])
     for name in "abc":
         saga.step(name, steps.send(saga.input), compensation=steps.undo(saga.input), after=[], **options)
     return saga

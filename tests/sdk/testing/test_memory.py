@@ -25,7 +25,8 @@ class Chunk:
 
 
 def test_results_of_finished_threads_are_released_while_the_step_runs():
-    files, alive = Service("memory.Files"), []
+    files = Service("memory.Files")
+    alive = []
 
     @files.step
     async def read(request: Export) -> None:

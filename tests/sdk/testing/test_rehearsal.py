@@ -82,7 +82,8 @@ def test_a_saga_is_compensated() -> None:
 
 def test_handlers_get_what_a_coordinator_sends() -> None:
     """Metadata, deadline and step are those of a call over a network."""
-    servicer, seen = Steps(refuses={"b"}), list[tuple[float | None, str]]()
+    servicer = Steps(refuses={"b"})
+    seen = list[tuple[float | None, str]]()
 
     class Watching(Steps):
         async def Do(self, request: DoRequest, context: Context) -> DoResponse:

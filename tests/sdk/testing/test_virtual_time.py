@@ -262,7 +262,9 @@ def test_stuck_error_reports_the_configured_patience(monkeypatch):
 @pytest.mark.skipif(not external_work.HAS_PROC, reason="needs /proc")
 def test_clock_pauses_for_a_job_that_leaves_a_generator_while_it_is_observed(monkeypatch):
     """A generator's frame loses its callers when it yields, so it no longer shows that the thread is in a pool."""
-    entered, looks, ended_s = [], [], []
+    entered = []
+    looks = []
+    ended_s = []
 
     def until_the_next_look():
         entered.append(True)

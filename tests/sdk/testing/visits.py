@@ -7,7 +7,8 @@ from datetime import UTC, datetime, timedelta
 from amends import Committed, Saga, Service
 from amends.testing import FaultMatrix
 
-desk, other = Service("warnings.Desk", barrier=False), Service("warnings.Other", barrier=False)
+desk = Service("warnings.Desk", barrier=False)
+other = Service("warnings.Other", barrier=False)
 
 
 @dataclass

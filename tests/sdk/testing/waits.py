@@ -28,7 +28,8 @@ REAL_S = 0.01
 
 TIGHT_S = 0.000_1
 
-IN_LOOP, REAL = {}, {}
+IN_LOOP = {}
+REAL = {}
 """The waits that need only the event loop, and those that use threads, sockets or processes."""
 
 
@@ -95,7 +96,10 @@ async def timeouts_that_expire():
 
 @body(IN_LOOP, 0.4)
 async def primitives():
-    lock, slots, items, changed = asyncio.Lock(), asyncio.Semaphore(1), asyncio.Queue(), asyncio.Condition()
+    lock = asyncio.Lock()
+    slots = asyncio.Semaphore(1)
+    items = asyncio.Queue()
+    changed = asyncio.Condition()
 
     async def produce():
         async with slots, lock:
@@ -155,7 +159,8 @@ async def asgi_transport():
 
 @body(REAL, 0)
 async def future_of_threading_timer():
-    loop, future = asyncio.get_running_loop(), asyncio.Future()
+    loop = asyncio.get_running_loop()
+    future = asyncio.Future()
     threading.Timer(REAL_S, loop.call_soon_threadsafe, (future.set_result, None)).start()
     await asyncio.wait_for(future, TIGHT_S)
 
@@ -166,7 +171,8 @@ async def event_of_a_thread():
         time.sleep(REAL_S)
         loop.call_soon_threadsafe(done.set)
 
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
     threading.Thread(target=work).start()
     await asyncio.wait_for(done.wait(), TIGHT_S)
 
@@ -187,7 +193,9 @@ def worker(*, timeout_s):
             jobs.put(done := asyncio.Event())
             await done.wait()
 
-        loop, jobs, thread = asyncio.get_running_loop(), queue.Queue(), threading.Thread(target=work)
+        loop = asyncio.get_running_loop()
+        jobs = queue.Queue()
+        thread = threading.Thread(target=work)
         thread.start()
         try:
             yield submit
@@ -417,7 +425,8 @@ async def pooled_stream():
         await asyncio.sleep(1)
 
     async with server_thread() as port:
-        lock, (reader, writer) = asyncio.Lock(), await asyncio.open_connection("127.0.0.1", port)
+        lock = asyncio.Lock()
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
         with closing(writer):
             yield get
 

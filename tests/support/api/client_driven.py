@@ -15,7 +15,8 @@ from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, FindResponse, UndoRequest, UndoResponse
 from scenario.v1.scenario_pb2_grpc import StepServiceServicer
 
-DO, UNDO = "scenario.v1.StepService/Do", "scenario.v1.StepService/Undo"
+DO = "scenario.v1.StepService/Do"
+UNDO = "scenario.v1.StepService/Undo"
 
 
 class NamedSteps(StepServiceServicer):
@@ -111,7 +112,8 @@ class RawClient:
 
     async def finished(self):
         """Return the saga once it has ended and has no work left."""
-        stream, saga = self.stub.WatchSaga(pb.WatchSagaRequest(saga_id=self.saga_id)), None
+        stream = self.stub.WatchSaga(pb.WatchSagaRequest(saga_id=self.saga_id))
+        saga = None
         while (response := await stream.read()) is not grpc.aio.EOF:
             saga = response.saga
         return saga

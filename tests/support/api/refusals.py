@@ -37,8 +37,10 @@ def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
     assert isinstance(raw, bytes), f"{error.code()} without details: {error.details()}"
     status = status_pb2.Status.FromString(raw)
 
-    info, bad = error_details_pb2.ErrorInfo(), error_details_pb2.BadRequest()
-    resource, retry = error_details_pb2.ResourceInfo(), error_details_pb2.RetryInfo()
+    info = error_details_pb2.ErrorInfo()
+    bad = error_details_pb2.BadRequest()
+    resource = error_details_pb2.ResourceInfo()
+    retry = error_details_pb2.RetryInfo()
     for detail in status.details:
         assert any(detail.Unpack(each) for each in (info, bad, resource, retry)) or detail.type_url
 

@@ -22,7 +22,9 @@ class Traffic:
     """
 
     def __init__(self, monkeypatch):
-        self.starts, self.unary, self.streams = [], [], []
+        self.starts = []
+        self.unary = []
+        self.streams = []
         accept = start_stream._Stream._accept
 
         def record(stream, message):
@@ -61,7 +63,8 @@ class RawStream:
     """Sends one request at a time."""
 
     def __init__(self, channel):
-        self.call, self._count = StartServiceStub(channel).OpenStarts(), 0
+        self.call = StartServiceStub(channel).OpenStarts()
+        self._count = 0
 
     async def send(self, request, **fields):
         if not self._count:

@@ -100,7 +100,8 @@ class AsyncPayments(PaymentsServiceServicer):
     """Handlers on the event loop."""
 
     def __init__(self, sessions: async_sessionmaker[Any], provider: Provider) -> None:  # Any: any kind of session
-        self.sessions, self.provider = sessions, provider
+        self.sessions = sessions
+        self.provider = provider
 
     async def Authorize(self, request: AuthorizeRequest, context: Context) -> AuthorizeResponse:
         async with barrier.effect(self.sessions) as effect:
@@ -123,7 +124,8 @@ class SyncPayments(PaymentsServiceServicer):
     """Handlers in threads. The stubs are made for those on the loop, hence the ignores."""
 
     def __init__(self, sessions: sessionmaker[Any], provider: Provider) -> None:  # Any: any kind of session
-        self.sessions, self.provider = sessions, provider
+        self.sessions = sessions
+        self.provider = provider
 
     def Authorize(self, request: AuthorizeRequest, context: object) -> AuthorizeResponse:  # type: ignore[override] # a plain one
         with barrier.effect(self.sessions) as effect:
@@ -170,7 +172,9 @@ class Caller:
     """Calls the service as a coordinator does, for one saga with one step."""
 
     def __init__(self, channel: grpc.aio.Channel, *, saga_id: str, kind: str = "compensatable") -> None:
-        self._stub, self._saga_id, self._kind = PaymentsServiceStub(channel), saga_id, kind
+        self._stub = PaymentsServiceStub(channel)
+        self._saga_id = saga_id
+        self._kind = kind
         self.action_key = f"{saga_id}/authorize/action"
         self.action_key_uuid = str(key_uuid("default", self.action_key))
 

@@ -97,7 +97,8 @@ class Held:
     """A pause that signals `reached` and waits for `go_on`."""
 
     def __init__(self) -> None:
-        self.reached, self.go_on = asyncio.Event(), asyncio.Event()
+        self.reached = asyncio.Event()
+        self.go_on = asyncio.Event()
 
     async def __call__(self) -> None:
         self.reached.set()
@@ -148,7 +149,8 @@ class AsyncBarred(BarrierServiceServicer):
     """The handlers on the event loop."""
 
     def __init__(self, handlers: Handlers, sessions: async_sessionmaker[AsyncSession]) -> None:
-        self._handlers, self.sessions = handlers, sessions
+        self._handlers = handlers
+        self.sessions = sessions
 
     async def Do(self, request: pb.DoRequest, context: AsyncContext) -> pb.DoResponse:
         return await self._guarded(self._handlers.do, pb.DoResponse, context)
@@ -187,7 +189,8 @@ class PlainBarred(BarrierServiceServicer):
     """The sync handlers."""
 
     def __init__(self, handlers: Handlers, sessions: sessionmaker[Session]) -> None:
-        self._handlers, self.sessions = handlers, sessions
+        self._handlers = handlers
+        self.sessions = sessions
         self._loop = asyncio.get_running_loop()
 
     def Do(self, request: Any, context: Any) -> Any:
@@ -326,7 +329,8 @@ class BarrierParticipant:
     """A client of the running participant."""
 
     def __init__(self, database: BarrierDatabase, channel: grpc.aio.Channel, handlers: Handlers) -> None:
-        self.database, self.handlers = database, handlers
+        self.database = database
+        self.handlers = handlers
         self.send = partial(unary_call, channel)
 
     async def do(self, step: Step, *, name: str = "a", timeout_s: float = 10, direction: str = "action") -> Answer:

@@ -43,7 +43,8 @@ class Metadata:
 
     def of(self, direction: str) -> list[tuple[str, str]]:
         """The metadata of one call of the step."""
-        key, action_key = f"{self.saga_id}/{self.step}/{direction}", f"{self.saga_id}/{self.step}/action"
+        key = f"{self.saga_id}/{self.step}/{direction}"
+        action_key = f"{self.saga_id}/{self.step}/action"
         metadata = [
             ("idempotency-key", key),
             ("amends-key-uuid", str(key_uuid(self.ledger, key))),
@@ -79,7 +80,8 @@ class Step:
     """Calls the participant for one step of one saga, as a coordinator would and in any order."""
 
     def __init__(self, channel: grpc.aio.Channel, metadata: Metadata) -> None:
-        self._stub, self._metadata = PointsServiceStub(channel), metadata
+        self._stub = PointsServiceStub(channel)
+        self._metadata = metadata
 
     async def spend(self, count: int = 10, *, customer: str = "ann") -> SpendResponse | Refused:
         """The action."""

@@ -116,7 +116,8 @@ class FakeStartService(StartServiceServicer):
         ends.put_nowait(None)
 
     async def _answer(self, start: pb.Start, ends: asyncio.Queue[pb.End | None]) -> None:
-        request, context = StartSagaRequest.FromString(start.request), cast("Any", BatchedContext(start))
+        request = StartSagaRequest.FromString(start.request)
+        context = cast("Any", BatchedContext(start))
         end = pb.End(start_id=start.start_id)
         try:
             end.response = (await self._coordinator.StartSaga(request, context)).SerializeToString()

@@ -87,7 +87,8 @@ class FakeCoordinator(SagaServiceServicer):
 
     async def ListSagas(self, request: api.ListSagasRequest, context: Context) -> api.ListSagasResponse:
         await self._note("ListSagas", request, context)
-        begin, size = int(request.page_token or 0), request.page_size or 100
+        begin = int(request.page_token or 0)
+        size = request.page_size or 100
         found = [saga for saga in self.sagas.values() if not request.states or saga.state in request.states]
         more = str(begin + size) if begin + size < len(found) else ""
         return api.ListSagasResponse(sagas=found[begin : begin + size], next_page_token=more)

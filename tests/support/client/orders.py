@@ -21,9 +21,12 @@ class Store:
     """Applies each key once, and refuses an action that arrives after its compensation."""
 
     def __init__(self):
-        self.effects, self.undone, self.log = {}, set(), []
+        self.effects = {}
+        self.undone = set()
+        self.log = []
         self.service = Service("orders.Store")
-        self.take, self.drop = self.service.step(self.take), self.service.step(self.drop)
+        self.take = self.service.step(self.take)
+        self.drop = self.service.step(self.drop)
         self.take.compensate(self.give_back)
 
     async def on_take(self, item):
@@ -62,7 +65,8 @@ class Store:
 
 
 STEPS = ("reserve", "hotel", "charge", "ship", "notify")
-take, drop = Store().take, Store().drop
+take = Store().take
+drop = Store().drop
 
 
 @asynccontextmanager

@@ -59,7 +59,8 @@ def delayed(kind, *, before_s=0, after_s=0, lost=None):
 
     With `lost`, the first response is dropped after awaiting `lost()`.
     """
-    call_once, losses = Transport.call_once, [lost] if lost else []
+    call_once = Transport.call_once
+    losses = [lost] if lost else []
 
     async def slow(self, rpc, request, **options):
         await asyncio.sleep(before_s * isinstance(request, kind))

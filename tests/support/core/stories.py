@@ -204,7 +204,8 @@ def _delivered(saga: Saga, now_s: float) -> Delivered:
 def _answered(saga: Saga, line: str, now_s: float) -> AttemptEnded:
     found = ANSWER.fullmatch(line)
     assert found is not None, f"no event: {line}"
-    name, direction = StepName(found["step"]), Direction[(found["direction"] or "action").upper()]
+    name = StepName(found["step"])
+    direction = Direction[(found["direction"] or "action").upper()]
     intent = saga.intent(name, direction)
     newest = intent.attempt if intent is not None else 1
     said = CHILD.fullmatch(found["said"])

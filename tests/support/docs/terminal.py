@@ -98,7 +98,8 @@ class Terminal(ExitStack):
             job = self.start(command)
             job.wait_for("listening on ")
         else:
-            earlier, job = self.instances(), self.start(command)
+            earlier = self.instances()
+            job = self.start(command)
             job.wait_until(lambda: self.instances().keys() - earlier.keys(), "a new participant instance")
         return job
 

@@ -245,7 +245,8 @@ async def running_engine(
     """Run an engine, then stop it and check that it leaked no task."""
     before = asyncio.all_tasks()
     quick: dict[str, float] = {"sweep_interval_s": 0.02, "heartbeat_interval_s": 0.1, **settings}
-    participants, telemetry = Participants(answer), Telemetry(plant)
+    participants = Participants(answer)
+    telemetry = Telemetry(plant)
     engine = Engine(
         ledger=ledger,
         participants=participants,

@@ -32,8 +32,13 @@ class BoxOffice:
     """
 
     def __init__(self, owed=("seat", "card"), *, sold_out=(), failures=0, bug=""):
-        self.owed, self.sold_out, self.failures, self.bug = owed, sold_out, failures, bug
-        self.effects, self.undone, self.attempts = {}, set(), Counter()
+        self.owed = owed
+        self.sold_out = sold_out
+        self.failures = failures
+        self.bug = bug
+        self.effects = {}
+        self.undone = set()
+        self.attempts = Counter()
         self.service = Service("tickets.BoxOffice")
         self.book, self.queue, self.look = (self.service.step(each) for each in (self.book, self.queue, self.look))
         self.book.compensate(self.cancel)
@@ -93,4 +98,6 @@ def office(*owed, **options):
 
 
 _STEPS = BoxOffice()
-book, queue, look = _STEPS.book, _STEPS.queue, _STEPS.look
+book = _STEPS.book
+queue = _STEPS.queue
+look = _STEPS.look

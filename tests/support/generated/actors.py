@@ -58,13 +58,23 @@ class Host:
         pauses: The `Pause` of each saga that the restore paused, by its id.
     """
 
-    blocking, declares, purges, restore, loses_writes = None, False, False, None, False
+    blocking = None
+    declares = False
+    purges = False
+    restore = None
+    loses_writes = False
     direct_client = None
 
     def __init__(self, *, client, connect, operator, databases, now, quiet_s):
-        self.client, self.connect, self.operator = client, connect, operator
-        self.databases, self.now, self.quiet_s = databases, now, quiet_s
-        self.client_kills, self.has_lost_writes, self.pauses = [], False, {}
+        self.client = client
+        self.connect = connect
+        self.operator = operator
+        self.databases = databases
+        self.now = now
+        self.quiet_s = quiet_s
+        self.client_kills = []
+        self.has_lost_writes = False
+        self.pauses = {}
 
     def client_of(self, saga):
         return self.blocking if saga.blocking else self.client
@@ -108,7 +118,8 @@ async def until_answered(method, request):
 
 async def release_restored(host, evidences, stopped_s, hold_s):
     """Follow the guide after a restore: inspect the paused sagas, repeat lost signals, and release the hold."""
-    paused, started = [], {evidence.saga_id: evidence for evidence in evidences}
+    paused = []
+    started = {evidence.saga_id: evidence for evidence in evidences}
     has_derived_ids = any(evidence.saga.has_relatives or evidence.saga.reruns for evidence in evidences)
     for saga_id in [each.saga_id async for each in host.client.list()] if has_derived_ids else started:
         with suppress(SagaNotFoundError):
@@ -125,7 +136,8 @@ async def release_restored(host, evidences, stopped_s, hold_s):
 
 async def play(host, evidence):
     """Run a saga until it has no work left, and fill in its evidence."""
-    saga, evidence.started_s = evidence.saga, host.now()
+    saga = evidence.saga
+    evidence.started_s = host.now()
     evidence.started_at = evidence.started_at or host.databases["left"].date_of(evidence.started_s)
 
     try:
@@ -144,7 +156,8 @@ async def play(host, evidence):
         evidence.errors += [(type(error).__name__, str(error)) for error in _leaves(errors)]
 
     for each in evidence.family():
-        each.finished, each.pause = True, host.pauses.get(each.saga_id)
+        each.finished = True
+        each.pause = host.pauses.get(each.saga_id)
 
 
 async def _rerun(host, evidence, group, settled):
@@ -238,7 +251,8 @@ def _leaves(error):
 
 async def _send(host, evidence, command):
     await asyncio.sleep(command.at_s)
-    saga, saga_id = evidence.saga, evidence.saga_id
+    saga = evidence.saga
+    saga_id = evidence.saga_id
     match command.kind:
         case "abort":
             try:
@@ -281,13 +295,21 @@ class Operator:
     """
 
     def __init__(self, host, evidence, group):
-        self._host, self._evidence, self._saga = host, evidence, evidence.saga
-        self._first_seen_s, self._retried, self._has_seen_end = {}, set(), False
-        self._group, self._tasks, self._relatives, self._is_done = group, [], {}, False
+        self._host = host
+        self._evidence = evidence
+        self._saga = evidence.saga
+        self._first_seen_s = {}
+        self._retried = set()
+        self._has_seen_end = False
+        self._group = group
+        self._tasks = []
+        self._relatives = {}
+        self._is_done = False
 
     async def attend(self, tasks):
         """Return once the tasks are done and the saga and its relatives need nothing more."""
-        self._tasks, delay_s = tasks, 0.15 if self._saga.labels else 1.0
+        self._tasks = tasks
+        delay_s = 0.15 if self._saga.labels else 1.0
         while True:
             running = [task for task in tasks if not task.done()]
             await (asyncio.wait(running, timeout=delay_s) if running else asyncio.sleep(delay_s))
@@ -337,7 +359,8 @@ class Operator:
 
     async def _inspect_relative(self, label):
         if label not in self._relatives:
-            host, evidence = self._host, Evidence(f"{self._evidence.saga_id}~{label}", self._saga.relative(label))
+            host = self._host
+            evidence = Evidence(f"{self._evidence.saga_id}~{label}", self._saga.relative(label))
             try:
                 await host.client.get(evidence.saga_id)
             except SagaNotFoundError:
@@ -350,7 +373,8 @@ class Operator:
         return await self._relatives[label]._inspect()
 
     async def _settle(self, letter, found):
-        reason, call = _letter(letter).reason, (letter.step, letter.direction)
+        reason = _letter(letter).reason
+        call = (letter.step, letter.direction)
         first_seen_s = self._first_seen_s.setdefault(letter.dead_letter_id, self._host.now())
         children = self._evidence.started_by(letter.step, _letter(letter).direction)
         retries_first = self._saga.operator in ("retry", "force") or (reason == "TERMINATED" and not children)
@@ -459,7 +483,8 @@ def _letter(letter):
 
 
 def _summary(host, saga):
-    state, letters = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_"), tuple(map(_letter, saga.dead_letters))
+    state = saga_pb2.Saga.State.Name(saga.state).removeprefix("STATE_")
+    letters = tuple(map(_letter, saga.dead_letters))
     failure = saga.failure
     failure_s = max(0, failure.failure_time.ToMilliseconds() - saga.create_time.ToMilliseconds()) / 1_000
     cause = (failure.step, failure.reason, tuple(saga.failed_steps))

@@ -21,7 +21,10 @@ class Causes:
     """
 
     def __init__(self, saga, scenario, *, is_paused=False, is_relative=False):
-        self._saga, self._scenario, self._is_paused, self._is_relative = saga, scenario, is_paused, is_relative
+        self._saga = saga
+        self._scenario = scenario
+        self._is_paused = is_paused
+        self._is_relative = is_relative
         self._kinds = {incident.kind for incident in scenario.incidents}
         self.is_interrupted = any(kind.startswith(INTERRUPTIONS) for kind in self._kinds)
         self._is_real = "processes" in self._kinds
@@ -139,7 +142,8 @@ class Causes:
 
     def longest_undo_wait_s(self, step):
         """L2: another participant's outage delays a compensation by about one budget. Other cases have no bound."""
-        saga, incidents = self._saga, self._scenario.incidents
+        saga = self._saga
+        incidents = self._scenario.incidents
         if self._is_relative or saga.has_relatives or saga.cancels:
             return math.inf
         if self._kinds != {"down"} or self._hits(step, "down") or saga.runs or saga.commands or saga.policy == "HALT":
@@ -182,7 +186,8 @@ class Causes:
 
     def _longest_s(self):
         """Return an upper bound on the saga's duration if no operator is needed."""
-        saga, total_s = self._saga, self._stall_s() + 1
+        saga = self._saga
+        total_s = self._stall_s() + 1
         for step in saga.steps:
             total_s += self._step_s(step) * max(1, len(step.names))
         if self._scenario.capacity:

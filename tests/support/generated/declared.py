@@ -74,7 +74,8 @@ class Builder:
     """Adds the steps of one generated saga to an `amends.Saga`. A child returns its id as its ticket."""
 
     def __init__(self, saga, *, is_child=False):
-        self._saga, self._steps = saga, {}
+        self._saga = saga
+        self._steps = {}
         output = Receipt if saga.output or is_child else None
         saga_options = options.saga_options(saga) | options.lock_options(saga)
         self.built = amends.Saga(saga.name, input=Order, output=output, **saga_options)
@@ -161,7 +162,8 @@ class Builder:
         return chosen
 
     def _add_side_calls(self, step, added):
-        script, guarantee = self._script(step), options.guarantee_of(step) if step.declares_guarantee else None
+        script = self._script(step)
+        guarantee = options.guarantee_of(step) if step.declares_guarantee else None
         if step.form == "step" and step.undo != "declared" and added.compensation is None:
             item = {} if step.items is None else {"item": added.item}
             call = options.undo_call(step, script, self.built, added.response, **item)
@@ -188,7 +190,8 @@ class Builder:
     def _undo_only(self, step):
         if step.undo_child:
             return self.built.undo_only(step.name, self._child_call(step.undo_child, step.name), **self._flow(step))
-        release, undo = methods_of(step).release, Undo(self._script(step), action_key=self.built.action_key)
+        release = methods_of(step).release
+        undo = Undo(self._script(step), action_key=self.built.action_key)
         call = release(undo) if is_protobuf(step) else release.method.with_request(undo)
         chosen = self._undo_options(step) | self._flow(step) | self._route(step)
         return self.built.undo_only(step.name, call, **chosen, **given(guarantee=options.guarantee_of(step)))
@@ -260,7 +263,8 @@ class Builder:
             case "answer", name, answer:
                 return is_set(getattr(self._steps[name].response, answer))
 
-        express, gold = self.built.input.express, is_one_of(self.built.input.tier, "gold", "platinum")
+        express = self.built.input.express
+        gold = is_one_of(self.built.input.tier, "gold", "platinum")
         not_gold = not_(gold, missing_ok=True)
         return {"express": express, "standard": not_(express), "gold": gold, "not_gold": not_gold}[when]
 
@@ -271,7 +275,8 @@ class Builder:
 
     @staticmethod
     def _undo_options(step):
-        timeout, window = seconds(step.undo_timeout_s), seconds(step.window_s)
+        timeout = seconds(step.undo_timeout_s)
+        window = seconds(step.window_s)
         return given(timeout=timeout, retry=RETRIES[step.undo_retry], idempotency_window=window)
 
 
@@ -305,7 +310,8 @@ async def start(client, evidence, *, by_name=False):
 
 async def run_declared(host, evidence):
     """Do the work that undo-only steps cover, start the saga, send its signals and record its outcome."""
-    saga, client = evidence.saga, host.client_of(evidence.saga)
+    saga = evidence.saga
+    client = host.client_of(evidence.saga)
     for step in saga.steps:
         if step.form == "undo_only" and step.when not in ("standard", "not_gold"):
             with host.databases[step.participant].account(evidence.saga_id, step.name) as account:
@@ -333,8 +339,10 @@ async def record_outcome(host, evidence):
 
 async def _outcome(host, evidence):
     client = host.client_of(evidence.saga)
-    saga, timeout = evidence.saga, given(timeout=seconds(evidence.saga.wait_timeout_s))
-    (definition, order), wait = _build_for(evidence), given(wait_timeout=timeout.get("timeout"))
+    saga = evidence.saga
+    timeout = given(timeout=seconds(evidence.saga.wait_timeout_s))
+    definition, order = _build_for(evidence)
+    wait = given(wait_timeout=timeout.get("timeout"))
     if saga.waits_by == "run":
         return await client.run(definition, order, saga_id=evidence.saga_id, **options.start_options(saga), **wait)
 

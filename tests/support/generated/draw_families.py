@@ -19,7 +19,8 @@ class Families:
 
     def parent(self, name):
         """Many parents get a command while a slow child runs. Most drawn commands come too early for that."""
-        dice, saga = self._dice, None
+        dice = self._dice
+        saga = None
         while saga is None or not saga.labels:
             saga = self._with_children(dice.saga(name, size=3, is_declared=True), GENERATIONS, 0.5)
         command = Command(dice.choice(("abort", "abort", "terminate")), dice.choice((0.2, 0.5, 1)))
@@ -27,7 +28,8 @@ class Families:
 
     def with_extras(self, saga, *, is_child=False):
         """Add a handler, and let sleeps read their time from data."""
-        dice, steps = self._dice, []
+        dice = self._dice
+        steps = []
         for step in saga.steps:
             has_input = any((each.form, each.reads) == ("sleep", "input") for each in steps)
             source = dice.maybe(0.7 * (step.form == "sleep"), ("response",) if has_input else ("input", "response"))
@@ -76,14 +78,17 @@ class Families:
         step = Step(HANDLER, "retriable", behavior=behavior, attempts=attempts, faults=dice.maybe(0.4, ((fault,),), ()))
         if saga.runs:
             return replace(step, guard="rolling", participant="right", routing="service")
-        retry, timeout_s = dice.maybe(0.6, ("short", "one_attempt")), dice.maybe(0.4, (1, 3), None)
+        retry = dice.maybe(0.6, ("short", "one_attempt"))
+        timeout_s = dice.maybe(0.4, (1, 3), None)
         return replace(step, guard=dice.choice(HANDLER_GUARDS), participant="right", retry=retry, timeout_s=timeout_s)
 
     def _with_children(self, saga, generations, probability):
-        dice, steps = self._dice, []
+        dice = self._dice
+        steps = []
         lists = {step.items_from for step in saga.steps}
         for step in saga.steps:
-            name, changed = f"{saga.name}_{step.name}", step
+            name = f"{saga.name}_{step.name}"
+            changed = step
             if step.form in CALL_FORMS and step.name not in lists and dice.chance(probability):
                 changed = self._as_child(saga, step, self.child(name, generations - 1))
             if step.form in ("step", "undo_only") and dice.chance(probability * 0.8):
@@ -116,7 +121,8 @@ class Families:
 
     def child(self, name, generations):
         """A child has no client, so it has no undo-only step and is not started again."""
-        dice, saga = self._dice, None
+        dice = self._dice
+        saga = None
         while saga is None or saga.steps[0].form == "undo_only" or len(saga.steps) > 4:
             saga = dice.saga(name, size=2, troubles=(0, 0, 0, 0.5, 1, 2), is_declared=True)
 

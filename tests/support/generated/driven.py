@@ -34,11 +34,16 @@ class Program:
     """One run."""
 
     def __init__(self, host, evidence, number, run):
-        self._host, self._evidence, self._number = host, evidence, number
-        self._saga, self._run = evidence.saga, run
+        self._host = host
+        self._evidence = evidence
+        self._number = number
+        self._saga = evidence.saga
+        self._run = run
         self._requested = evidence.requested.setdefault(number, set())
-        self._children, self._await_count = [], 0
-        self._interrupted, self._is_dead = asyncio.Event(), False
+        self._children = []
+        self._await_count = 0
+        self._interrupted = asyncio.Event()
+        self._is_dead = False
 
     async def run(self):
         is_killed = self._run.interrupt in ("kill", "in_effect") or self._host.loses_writes
@@ -73,7 +78,8 @@ class Program:
             self._interrupted.set()
 
     def _open(self, client):
-        saga, saga_id = self._saga, self._evidence.saga_id
+        saga = self._saga
+        saga_id = self._evidence.saga_id
         chosen = options.saga_options(saga, "saga_timeout") | options.start_options(saga) | given(name=saga.name)
         chosen |= given(idle_timeout=seconds(saga.idle_timeout_s), wait_timeout=seconds(saga.wait_timeout_s))
         chosen |= given(on_dead_letter=saga.handler and options.handler_of(saga))
@@ -157,7 +163,8 @@ class Program:
                 raise
 
     async def _call(self, saga, step):
-        script, chosen = options.script_of(self._saga, step), options.action_options(step)
+        script = options.script_of(self._saga, step)
+        chosen = options.action_options(step)
         if step.form == "read_only":
             chosen |= {"compensation": False} if step.waives_compensation else {"read_only": True}
         else:
@@ -172,14 +179,16 @@ class Program:
         if step.lookup == "explicit":
             chosen["lookup"] = options.lookup_call(step, script, saga)
 
-        action, work = options.action_of(step), Work(script)
+        action = options.action_of(step)
+        work = Work(script)
         call = (action(work),) if step.declares_guarantee else (action, payload_of(step, work))  # both forms
         receipt = await saga.call(step.name, *call, **chosen)
         self._requested.add(step.name)
         self._evidence.responses.append((step.name, receipt.ticket))
 
     async def _effect(self, saga, step):
-        script, release = options.script_of(self._saga, step), methods_of(step).release
+        script = options.script_of(self._saga, step)
+        release = methods_of(step).release
         undo = options.undo_call(step, script, saga, None) if step.undo == "by_key" else release
         chosen = given(timeout=seconds(step.timeout_s), participant=options.participant_of(step))
         chosen |= given(ignore_database_writes=self._host.declares) | options.undo_codes(step)
@@ -194,7 +203,8 @@ class Program:
 
     async def _post(self, step, effect, behavior):
         """Call an HTTP API. It deduplicates by key only if the step says so, and rate limits come before that."""
-        database, saga_id = self._host.databases[step.participant], self._evidence.saga_id
+        database = self._host.databases[step.participant]
+        saga_id = self._evidence.saga_id
         with database.account(saga_id, step.name) as account:
             account.add("seen", detail="block")
         await asyncio.sleep(0.02)
@@ -217,14 +227,16 @@ class Program:
         return ticket
 
     async def _on_compensated(self, saga, step):
-        action, work = options.action_of(step), Work(options.script_of(self._saga, step))
+        action = options.action_of(step)
+        work = Work(options.script_of(self._saga, step))
         await saga.on_compensated(step.name, action, payload_of(step, work), **options.action_options(step))
         self._evidence.registered.add(step.name)
 
     async def _commit(self, saga, steps):
         deferred = {}
         for step in steps:
-            script, action = options.script_of(self._saga, step), options.action_of(step)
+            script = options.script_of(self._saga, step)
+            action = options.action_of(step)
             chosen = options.action_options(step)
             if step.lookup == "explicit":
                 chosen["lookup"] = options.lookup_call(step, script, saga)
@@ -255,7 +267,8 @@ def _stages(steps):
 @types.coroutine
 def _calling_back(coroutine, callback):
     """Await a coroutine, and call back each time that it suspends, however deep in the SDK."""
-    resume, value = coroutine.send, None
+    resume = coroutine.send
+    value = None
     while True:
         try:
             awaited = resume(value)
@@ -264,6 +277,8 @@ def _calling_back(coroutine, callback):
 
         callback()
         try:
-            resume, value = coroutine.send, (yield awaited)
+            resume = coroutine.send
+            value = yield awaited
         except BaseException as error:  # noqa: BLE001 - the coroutine receives it
-            resume, value = coroutine.throw, error
+            resume = coroutine.throw
+            value = error

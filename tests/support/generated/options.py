@@ -101,7 +101,8 @@ def action_options(step):
 
 
 def compensation_options(step):
-    timeout, retry = seconds(step.undo_timeout_s), RETRIES[step.undo_retry]
+    timeout = seconds(step.undo_timeout_s)
+    retry = RETRIES[step.undo_retry]
     return given(by_key=step.undo == "by_key", compensation_timeout=timeout, compensation_retry=retry)
 
 
@@ -116,14 +117,16 @@ def undo_call(step, script, references, response, **fields):
     """Return an explicit compensation. `references` is the `Saga` or `OpenSaga`."""
     release = methods_of(step).release.bind(Undo)
     if step.undo == "by_key":
-        key, cause = references.action_key_uuid, references.failure.reason
+        key = references.action_key_uuid
+        cause = references.failure.reason
         return release(script=script, ticket="", action_key=key, cause=cause, **fields)
     return release(script=script, ticket=response.ticket, **fields)
 
 
 def handler_of(saga):
     """Return the function that describes the call of the saga's dead letter handler."""
-    page, script = methods_of(saga.handler).page, script_of(saga, saga.handler)
+    page = methods_of(saga.handler).page
+    script = script_of(saga, saga.handler)
     return lambda told: page(Page(script, told.dead_letter_id, told.saga_id, told.step, told.direction, told.reason))
 
 

@@ -108,9 +108,14 @@ class Oracle:
     """Each check yields (rule, message) pairs. The rules for steps also cover children, whose ends count as rows."""
 
     def __init__(self, evidence, rows, causes, relatives, *, may_be_aborted):
-        self._evidence, self._saga, self._summary, self._causes = evidence, evidence.saga, evidence.summary, causes
-        self._all_rows, self._rows = rows, defaultdict(list)
-        self._relatives, self._may_be_aborted = relatives, may_be_aborted
+        self._evidence = evidence
+        self._saga = evidence.saga
+        self._summary = evidence.summary
+        self._causes = causes
+        self._all_rows = rows
+        self._rows = defaultdict(list)
+        self._relatives = relatives
+        self._may_be_aborted = may_be_aborted
         for row in (*rows, *relatives.as_rows(rows)):
             self._rows[row.step].append(row)
 
@@ -305,8 +310,11 @@ class Oracle:
         if step.form in READ_FORMS and not (step.child and self._committed):
             return
 
-        done, undone, live = self._of(name, "do"), self._of(name, "undo"), live_tickets(self._rows[name])
-        state, counts = self._summary.state, f"step {name} was done {len(done)} and undone {len(undone)} times"
+        done = self._of(name, "do")
+        undone = self._of(name, "undo")
+        live = live_tickets(self._rows[name])
+        state = self._summary.state
+        counts = f"step {name} was done {len(done)} and undone {len(undone)} times"
 
         outlives_key = (step.window_s and "force" in self._evidence.accepted) or self._causes.can_misjudge_window(step)
         is_deleted = step.conflicts and step.codes == "already_done" and undone  # which frees the resource's name
@@ -366,7 +374,8 @@ class Oracle:
 
     def _check_attempts(self, step, name):
         """S2: an `at_most_once` action is not sent again after the attempt that took effect."""
-        attempts, effective = [], None
+        attempts = []
+        effective = None
         for row in self._rows[name] if step.at_most_once else ():
             if row.kind == "seen" and row.detail.startswith("action "):
                 attempts.append(int(row.detail.removeprefix("action ")))
@@ -395,7 +404,8 @@ class Oracle:
 
     def _check_flow(self, step):
         """Steps without effects still decide the outcome, and only a cause lets a best-effort step fail."""
-        summary, rows = self._summary, [row for name in step.names for row in self._rows[name]]
+        summary = self._summary
+        rows = [row for name in step.names for row in self._rows[name]]
         failed = [name for name in summary.failed_steps if name in step.names]
         if failed and not (step.best_effort and self._has_cause_to_fail(step)):
             yield "failed-without-cause", f"step {failed[0]} is reported as failed"
@@ -448,7 +458,8 @@ class Oracle:
 
     def _check_replies(self):
         """S8, S10 and S11: nothing that a client was told turns out to be false."""
-        evidence, summary = self._evidence, self._summary
+        evidence = self._evidence
+        summary = self._summary
         source = self._committed and self._saga.output and self._saga.step(self._saga.output)
         for told in evidence.outcomes:
             if told.state != summary.state:
@@ -465,7 +476,8 @@ class Oracle:
 
     def _check_refused_aborts(self):
         """S10 and S15: the latest run decides. After an accepted abort, only a rerun can refuse another."""
-        evidence, rerun = self._evidence, self._evidence.rerun
+        evidence = self._evidence
+        rerun = self._evidence.rerun
         if self._saga.runs:  # its client decides when it commits
             return
 
@@ -502,7 +514,9 @@ class Oracle:
 
     def _check_restore(self):
         """A paused saga makes no call, cannot prove its outcome, and rolls back for no client that is gone."""
-        pause, summary, left_s = self._evidence.pause, self._summary, self._evidence.client_left_s
+        pause = self._evidence.pause
+        summary = self._summary
+        left_s = self._evidence.client_left_s
         if pause is None:
             return
 
@@ -552,7 +566,10 @@ class Oracle:
         if self._committed:
             return
 
-        saga, summary, evidence, causes = self._saga, self._summary, self._evidence, self._causes
+        saga = self._saga
+        summary = self._summary
+        evidence = self._evidence
+        causes = self._causes
         gave_up = evidence.rejections or evidence.errors or any(run.ending or run.interrupt for run in saga.runs)
         effect_fails = any(step.form == "effect" and (step.behavior or step.caller) for step in saga.steps)
         abandons = any(step.caller == "abandons" for step in saga.steps)
@@ -598,7 +615,8 @@ class Oracle:
 
     def _check_letters(self):
         """A dead letter needs a cause, and work that never began needs no operator."""
-        causes, letters = self._causes, self._summary.letters
+        causes = self._causes
+        letters = self._summary.letters
         for letter in letters:
             step = self._saga.step(letter.step) if letter.step else None
             if letter.reason == "TERMINATED":
@@ -620,7 +638,8 @@ class Oracle:
                 yield "letter-for-nothing", f"step {letter.step} never began, but it needed an operator"
 
     def _may_leave_unclaimed(self, number):
-        run, abandons = self._saga.runs[number], any(step.caller == "abandons" for step in self._saga.steps)
+        run = self._saga.runs[number]
+        abandons = any(step.caller == "abandons" for step in self._saga.steps)
         return run.resume != "rerun" and (run.skips != run.keeps or abandons)
 
     def _check_unproven(self):

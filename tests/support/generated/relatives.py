@@ -22,7 +22,10 @@ class Relatives:
     """The relatives of one saga. `oracles` has the `Oracle` of each, by its id."""
 
     def __init__(self, evidence, oracles, causes):
-        self._evidence, self._saga, self._oracles, self._causes = evidence, evidence.saga, oracles, causes
+        self._evidence = evidence
+        self._saga = evidence.saga
+        self._oracles = oracles
+        self._causes = causes
         calls = [(*call_of(label), relative) for label, relative in evidence.relatives.items()]
         self._children = [(name, role, child) for name, role, child in sorted(calls, key=lambda c: c[1]) if name]
         self._awaited = [(name, role, child) for name, role, child in self._children if not self._is_detached(name)]
@@ -58,7 +61,8 @@ class Relatives:
         """
         rows = []
         for name, role, child in self._children:
-            oracle, kind = self._oracles[child.saga_id], "do" if role == "action" else "undo"
+            oracle = self._oracles[child.saga_id]
+            kind = "do" if role == "action" else "undo"
             began_s = min((row.time_s for row in oracle.calls()), default=math.inf)
             row = Row("", self._evidence.saga_id, name, f"{kind} began", child.saga_id, "", began_s)
             rows.append(row)
@@ -130,7 +134,8 @@ class Relatives:
 
     def _check_rejections(self):
         """A step fails only if its child rolled back, and the saga then has the child's reason."""
-        evidence, summary = self._evidence, self._evidence.summary
+        evidence = self._evidence
+        summary = self._evidence.summary
         for name in filter(None, (summary.failure_step, *summary.failed_steps)):
             step = self._saga.step(name)
             if not step.child or not evidence.accepted.isdisjoint({"terminate", f"waive:{step.reads}"}):
@@ -145,7 +150,8 @@ class Relatives:
     def _check_notices(self):
         """Each dead letter has one handler's saga, all of whose calls describe that letter."""
         evidence = self._evidence
-        handlers, notified = evidence.started_by("", "notice"), []
+        handlers = evidence.started_by("", "notice")
+        notified = []
         if self._saga.handler and len(handlers) < len(evidence.letters):
             yield "notice-missing", f"{len(evidence.letters)} dead letters started {len(handlers)} handlers"
 

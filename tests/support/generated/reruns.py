@@ -41,7 +41,8 @@ def may_abort_rerun(evidence):
 
 def _check_wanted(evidence):
     """A request by id overrides the aborts before it. The replies do not show the order of two that overlap."""
-    rerun, by_filter = evidence.rerun, evidence.saga.rerun_by_filter
+    rerun = evidence.rerun
+    by_filter = evidence.saga.rerun_by_filter
     for abort in evidence.aborts:
         if not abort.accepted:
             continue

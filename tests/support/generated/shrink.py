@@ -14,7 +14,10 @@ LIMIT_S = 60
 
 def shrink(scenario, fails):
     """Simplify a scenario while `fails` stays true, until no single change keeps it so or `LIMIT_S` has passed."""
-    position, trials, last_change, end_s = 0, 0, 0, time.monotonic() + LIMIT_S
+    position = 0
+    trials = 0
+    last_change = 0
+    end_s = time.monotonic() + LIMIT_S
     while time.monotonic() < end_s:
         candidates = [each for each in _simpler(scenario) if _is_valid(each)]
         if trials - last_change >= len(candidates):
@@ -23,7 +26,8 @@ def shrink(scenario, fails):
         position %= len(candidates)
         trials += 1
         if fails(candidates[position]):
-            scenario, last_change = candidates[position], trials
+            scenario = candidates[position]
+            last_change = trials
         else:
             position += 1
     return scenario

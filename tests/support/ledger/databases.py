@@ -57,7 +57,8 @@ def faulty(fault: Fault) -> type[sqlite3.Connection]:
             if fault.after:
                 fault.after -= 1
                 if not fault.after:
-                    fault.before, fault.then_before = fault.then_before, 0
+                    fault.before = fault.then_before
+                    fault.then_before = 0
                 raise sqlite3.OperationalError("planted: committed, but the answer is lost")
 
     return FaultyConnection

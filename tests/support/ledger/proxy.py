@@ -20,14 +20,18 @@ class PostgresProxy:
 
     def __init__(self, url):
         self._target = make_url(url)
-        self.url, self.frozen = "", asyncio.Event()
+        self.url = ""
+        self.frozen = asyncio.Event()
         self.is_down = False
-        self._marker, self._withheld_bytes = None, 0
-        self._tasks, self._writers = [], []
+        self._marker = None
+        self._withheld_bytes = 0
+        self._tasks = []
+        self._writers = []
 
     def freeze_at(self, marker, *, withheld_bytes):
         """Freeze at the next statement that contains `marker`, and never forward its last `withheld_bytes`."""
-        self._marker, self._withheld_bytes = marker, withheld_bytes
+        self._marker = marker
+        self._withheld_bytes = withheld_bytes
 
     @classmethod
     @asynccontextmanager

@@ -111,7 +111,9 @@ class Caller:
     """Implements `Demand`, and waits for slots in no particular order."""
 
     def __init__(self, adapter):
-        self.adapter, self._room, self._waiting = adapter, asyncio.Event(), Counter()
+        self.adapter = adapter
+        self._room = asyncio.Event()
+        self._waiting = Counter()
         adapter.attach(self)
 
     def serve(self, participant):
@@ -130,7 +132,8 @@ class Caller:
     async def slot(self, request):
         """Wait for a slot. Like the engine, it also polls for new instances."""
         now = asyncio.get_running_loop().time
-        began_s, found = now(), self.reserve(request)
+        began_s = now()
+        found = self.reserve(request)
 
         self._waiting[request.participant] += 1
         try:

@@ -43,7 +43,8 @@ def as_step(
     ledger: str = "default",
 ) -> tuple[tuple[str, str], ...]:
     """The metadata that a coordinator sends with a call."""
-    key, action_key = f"{saga_id}/{step}/{direction}", f"{saga_id}/{step}/action"
+    key = f"{saga_id}/{step}/{direction}"
+    action_key = f"{saga_id}/{step}/action"
     metadata = {
         "idempotency-key": key,
         "amends-key-uuid": str(key_uuid(ledger, key)),

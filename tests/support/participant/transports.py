@@ -62,7 +62,8 @@ def frames(monkeypatch):
 
 
 def count_frames(monkeypatch):
-    counts, encode = [], CallStream._encode
+    counts = []
+    encode = CallStream._encode
 
     def counting(self, requests, *others):
         if requests:

@@ -9,8 +9,10 @@ from amends import ParticipantServer, Saga, Service
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import pause
 
-METHOD, BACKLOG = "test.Mail/Send", 30
-HEAD, TAIL = "mail-0", f"mail-{BACKLOG - 1}"
+METHOD = "test.Mail/Send"
+BACKLOG = 30
+HEAD = "mail-0"
+TAIL = f"mail-{BACKLOG - 1}"
 """The first waiting saga has a queued call. The last has no intents."""
 
 
@@ -36,7 +38,8 @@ async def backlog(folder, **settings):
     async with in_process_coordinator(
         folder, **settings | {"connect_gate_s": 20, "max_running_sagas": 100}
     ) as coordinator:
-        server, client = ParticipantServer("mail", coordinator=coordinator.address, stop_grace_s=0), coordinator.client
+        server = ParticipantServer("mail", coordinator=coordinator.address, stop_grace_s=0)
+        client = coordinator.client
         server.add(mail)
 
         async with server, asyncio.timeout(50):

@@ -34,7 +34,9 @@ class Authority:
     def issue(self, name: str) -> tuple[Path, Path]:
         """A certificate for `HOST` and its key, in files that begin with this name."""
         (self.folder / "names").write_text(f"subjectAltName=DNS:{HOST}\n")
-        request, certificate, key = f"{name}.csr", f"{name}.pem", f"{name}.key"
+        request = f"{name}.csr"
+        certificate = f"{name}.pem"
+        key = f"{name}.key"
         _openssl("req", *NEW_KEY, "-keyout", key, "-out", request, "-subj", f"/CN={name}", folder=self.folder)
         _openssl(
             *("x509", "-req", "-in", request, "-CA", "ca.pem", "-CAkey", "ca.key", "-CAcreateserial"),

@@ -86,11 +86,13 @@ async def in_process_coordinator(data: Path, **given: object) -> AsyncGenerator[
         "stop_grace_s": 1,
     }
 
-    faults, loop = LoopErrors(), asyncio.get_running_loop()
+    faults = LoopErrors()
+    loop = asyncio.get_running_loop()
     outer = loop.get_exception_handler()
     loop.set_exception_handler(faults.record)
 
-    stopping, ready = asyncio.Event(), asyncio.Queue[str]()
+    stopping = asyncio.Event()
+    ready = asyncio.Queue[str]()
     serving = asyncio.create_task(serve(Settings.load(**(quick | given)), ready=ready.put_nowait, stopping=stopping))
     try:
         address = await _first(ready, serving)

@@ -14,8 +14,16 @@ if TYPE_CHECKING:
 
 PREFACE_BYTES = 24
 LARGEST_FRAME_BYTES = 16_384
-DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, CONTINUATION = 0, 1, 3, 4, 6, 7, 9
-END_STREAM, END_HEADERS, ACKNOWLEDGED = 1, 4, 1
+DATA = 0
+HEADERS = 1
+RESET = 3
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+CONTINUATION = 9
+END_STREAM = 1
+END_HEADERS = 4
+ACKNOWLEDGED = 1
 
 Fields = tuple[tuple[bytes, bytes], ...]
 OK_HEADERS: Fields = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -103,7 +111,9 @@ async def _serve_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
     while True:
         head = await reader.readexactly(9)
         payload = await reader.readexactly(int.from_bytes(head[:3], "big"))
-        kind, flags, stream = head[3], head[4], int.from_bytes(head[5:9], "big")
+        kind = head[3]
+        flags = head[4]
+        stream = int.from_bytes(head[5:9], "big")
 
         if kind == SETTINGS and not flags & ACKNOWLEDGED:
             writer.write(_frame(SETTINGS, ACKNOWLEDGED, 0))
@@ -148,7 +158,8 @@ def _text(text: bytes) -> bytes:
     length = len(text)
     if length < 127:
         return bytes((length,)) + text
-    rest, coded = length - 127, bytearray((127,))
+    rest = length - 127
+    coded = bytearray((127,))
     while rest >= 128:
         coded.append(rest % 128 + 128)
         rest //= 128

@@ -34,7 +34,9 @@ class StatefulSteps(RawSteps):
         super().__init__()
         self.journal = journal
         self.chance: Callable[[str], Reply] | None = None
-        self.barrier, self.key, self.plain = BarrierStore(), KeyStore(), PlainStore()
+        self.barrier = BarrierStore()
+        self.key = KeyStore()
+        self.plain = PlainStore()
 
     def effects(self, step: str) -> int:
         """How often a step's action took effect, less how often it was undone."""
@@ -51,7 +53,8 @@ class StatefulSteps(RawSteps):
 
     async def run(self, seen: Seen) -> Reply:
         """Let the service's store decide whether the plan runs, and return the store's response."""
-        run_plan, planned = super().run, OK
+        run_plan = super().run
+        planned = OK
 
         async def work() -> Result:
             nonlocal planned

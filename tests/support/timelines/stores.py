@@ -115,7 +115,8 @@ class BarrierStore:
         if said.ok:
             row.standing = KeyState.DONE
         elif said.code is Code.FAILED_PRECONDITION and asked.direction == "action" and asked.kind in BEFORE_PIVOT:
-            row.standing, said = KeyState.REFUSED, replace(said, trailers=SEAL)
+            row.standing = KeyState.REFUSED
+            said = replace(said, trailers=SEAL)
         else:
             del self.rows[asked.key]
         row.said = said

@@ -41,12 +41,14 @@ async def test_a_coordinator_above_the_memory_cap_fails_its_case():
     ],
 )
 async def test_growth_is_the_median_of_rounds_that_surround_the_limit(costs_s, growth):
-    sizes, left_s = [], [100, *costs_s]
+    sizes = []
+    left_s = [100, *costs_s]
 
     async def run(_trial, size):
         sizes.append(size)
 
-    trial, result = SimpleNamespace(take_costs=lambda: {"run": left_s.pop(0)}), Result()
+    trial = SimpleNamespace(take_costs=lambda: {"run": left_s.pop(0)})
+    result = Result()
     await measure_rounds(Case("scripted", 100, "item", run, repeats=2), trial, result)
     assert result.worst_growth() == growth
     assert sizes == [10, *[10, 100, 10] * (len(costs_s) // 3)]

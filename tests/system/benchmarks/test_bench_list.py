@@ -29,7 +29,8 @@ from benchmarks.fill import DAY_US, NAMES, VERSIONS, fill
 from tests.support.ledger.files import empty_ledger
 from tests.support.ledger.sagas import plan_of
 
-SMALL, BIG = 1_500, 5_000
+SMALL = 1_500
+BIG = 5_000
 LIMIT = 20
 STEPS_PER_CALL = 250
 """The number of SQLite VM instructions between progress callbacks."""
@@ -44,7 +45,8 @@ def questions(now: Instant) -> dict[str, SagaFilter]:
     def ago(days: float) -> Instant:
         return Instant(now - int(days * DAY_US))
 
-    production, tenant = MappingProxyType({"env": "production"}), MappingProxyType({"tenant": "t7"})
+    production = MappingProxyType({"env": "production"})
+    tenant = MappingProxyType({"tenant": "t7"})
     return {
         "nothing": SagaFilter(),
         "ended": SagaFilter(states=ENDED),
@@ -124,7 +126,9 @@ def steps_on(path: Path, size: int) -> dict[str, int]:
     ready(writer, dialect)
     writer.dispose()
     fill(f"sqlite:///{path}", size)
-    engine, plans, found = dialect.reader_engine(1), PlanCache(plan_of), dict[str, int]()
+    engine = dialect.reader_engine(1)
+    plans = PlanCache(plan_of)
+    found = dict[str, int]()
     with engine.connect() as connection:
         for name, wanted in questions(now_of(connection)).items():
             calls = count()
@@ -144,7 +148,8 @@ def _counted(calls: Iterator[int]) -> None:
 
 def test_lists_of_a_bigger_file_cost_no_more(tmp_path: Path) -> None:
     """Promise: SQLite takes about as many steps for a page of a small ledger and of a bigger one."""
-    small, big = steps_on(tmp_path / "small.sqlite3", SMALL), steps_on(tmp_path / "big.sqlite3", BIG)
+    small = steps_on(tmp_path / "small.sqlite3", SMALL)
+    big = steps_on(tmp_path / "big.sqlite3", BIG)
     assert grown(small, big, spare=8_000) == {}
 
 
@@ -154,7 +159,8 @@ def visits_on(url: str, size: int) -> dict[str, int]:
     engine = dialect.writer_engine()
     ready(engine, dialect)
     fill(url, size)
-    plans, found = PlanCache(plan_of), dict[str, int]()
+    plans = PlanCache(plan_of)
+    found = dict[str, int]()
     with engine.connect() as connection:
         connection.exec_driver_sql("SET enable_seqscan = off")  # a small table may be read whole; a big one never
         for name, wanted in questions(now_of(connection)).items():

@@ -23,7 +23,8 @@ def surface(tree):
 
 @pytest.mark.sampled(2)
 def test_released_names_and_arguments_remain(each_release):
-    old, new = surface(each_release), surface(CHECKOUT)
+    old = surface(each_release)
+    new = surface(CHECKOUT)
     assert {"amends.SagaClient.run takes saga_id", "amends saga start --wait", "setting lease_ttl_s"} <= old
     removed = [line for line in old - new if " required " not in line]
     newly_required = [line for line in new - old if " required " in line and f"{line.split()[0]} is ours" in old]

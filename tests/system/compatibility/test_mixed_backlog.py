@@ -44,7 +44,9 @@ class Workers:
     """One participant per limit. The handlers list each call's key, and are blocked until `proceed` is set."""
 
     def __init__(self):
-        self.keys, self.proceed, self.sagas = defaultdict(list), asyncio.Event(), {}
+        self.keys = defaultdict(list)
+        self.proceed = asyncio.Event()
+        self.sagas = {}
 
     def server(self, limit, address):
         service_options, server_options = LIMITS[limit]
@@ -95,13 +97,15 @@ async def has_queued(node, handles, workers):
 )
 async def test_mixed_cluster_drains_a_backlog(nodes, starters, ending):
     """S2, S13: every saga commits. Only a kill repeats a call, with the same key and after an unknown attempt."""
-    workers, survivor = Workers(), "old" if starters == ["new"] else "new"
+    workers = Workers()
+    survivor = "old" if starters == ["new"] else "new"
     async with AsyncExitStack() as stack:
         clients = {name: await stack.enter_async_context(SagaClient(node.address)) for name, node in nodes.items()}
         handles = []
         for limit in LIMITS:
             await (await stack.enter_async_context(workers.server(limit, nodes[survivor].address))).announced()
-            saga, ids = workers.sagas[limit], [f"{limit}-{number}" for number in range(SAGAS_PER_LIMIT)]
+            saga = workers.sagas[limit]
+            ids = [f"{limit}-{number}" for number in range(SAGAS_PER_LIMIT)]
             for number, saga_id in enumerate(ids):
                 await clients[starters[number % len(starters)]].start(saga, Job(), saga_id=saga_id)
             handles += (backlog := [clients[survivor].handle(saga, saga_id) for saga_id in ids])
@@ -119,7 +123,8 @@ async def test_mixed_cluster_drains_a_backlog(nodes, starters, ending):
         ended = [await handle.get() for handle in handles]
     finishers = set()
     for saga in ended:
-        attempts, keys = saga.intents[0].attempts, workers.keys[saga.saga_id]
+        attempts = saga.intents[0].attempts
+        keys = workers.keys[saga.saga_id]
         unknown_count = sum(attempt.outcome == OUTCOME_UNKNOWN for attempt in attempts)
         assert not saga.dead_letters
         assert unknown_count <= (ending == "kill"), saga

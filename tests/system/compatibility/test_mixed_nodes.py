@@ -73,7 +73,9 @@ async def sweep(old, control_id="control"):
 
 
 async def test_saga_with_a_replay_waits_for_a_current_node(old, postgres_database, tmp_path):
-    bank, replaying, answer = Service("test.Bank", guarantee=Guarantee.BARRIER), asyncio.Event(), asyncio.Event()
+    bank = Service("test.Bank", guarantee=Guarantee.BARRIER)
+    replaying = asyncio.Event()
+    answer = asyncio.Event()
 
     @bank.step
     async def debit(_: Payment) -> Payment:
@@ -204,7 +206,8 @@ async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_rel
 async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(third_release, tmp_path):
     """S4, S6: it ignores `amends-retry: no`, and must not take the reason beside it for a rejection."""
     api = httpx.MockTransport(lambda request: httpx.Response(402 if request.url.path == "/charges" else 200))
-    shop, calls = Service("test.Midway", barrier=False, ignore_database_writes=True), []
+    shop = Service("test.Midway", barrier=False, ignore_database_writes=True)
+    calls = []
 
     @shop.step
     async def charge(_: Payment) -> None:
@@ -217,7 +220,9 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
     async def cancel(_: Payment, __: None) -> None:
         calls.append((current_step().saga_id, "cancel"))
 
-    step, pivot, twice = Saga("step", input=Payment), Saga("pivot", input=Payment), Retry(maximum_attempts=2)
+    step = Saga("step", input=Payment)
+    pivot = Saga("pivot", input=Payment)
+    twice = Retry(maximum_attempts=2)
     step.step("charge", charge(step.input), retry=twice)
     pivot.pivot("charge", charge(pivot.input), retry=twice)
     old = coordinator(tmp_path, PYTHONPATH=python_path(third_release))
@@ -292,7 +297,8 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
 
 @pytest.mark.exhaustive
 async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(fourth_release, ledger_url, tmp_path):
-    child, parent = Saga("child", input=Payment), Saga("parent", input=Payment)
+    child = Saga("child", input=Payment)
+    parent = Saga("parent", input=Payment)
     child.sleep("pause", timedelta(milliseconds=1))
     parent.read_only("go", child(parent.input))
     await migrate(ledger_url, python_path(fourth_release))

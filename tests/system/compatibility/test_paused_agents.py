@@ -21,7 +21,8 @@ async def resume(address, database, session):
     stored = await runner.session_service.get_session(app_name="app", user_id="u", session_id=session)
     asked = [call for event in stored.events if event.long_running_tool_ids for call in event.get_function_calls()]
     answers = [types.Part(function_response={"id": each.id, "name": each.name, "response": {}}) for each in asked]
-    message, invocation = types.UserContent(answers) if answers else None, stored.events[0].invocation_id
+    message = types.UserContent(answers) if answers else None
+    invocation = stored.events[0].invocation_id
     run = runner.run_async(user_id="u", session_id=session, new_message=message, invocation_id=invocation)
     state = [event async for event in run][-1].actions.state_delta
     await runner.close()

@@ -19,7 +19,8 @@ from tests.system.compatibility import large_saga
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
-WHOLE, OMITTED = ScenarioInput.DESCRIPTOR.full_name, "amends.v1.OmittedPayload"
+WHOLE = ScenarioInput.DESCRIPTOR.full_name
+OMITTED = "amends.v1.OmittedPayload"
 
 
 @asynccontextmanager

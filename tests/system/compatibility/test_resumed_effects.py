@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.crash]
 @pytest.mark.parametrize("released", [True, False], ids=["released", "current"])
 async def test_resumed_run_neither_erases_nor_doubles_an_effect(released, request, tmp_path):
     """S2, S4."""
-    store, tree = Store(), request.getfixturevalue("second_release") if released else CHECKOUT
+    store = Store()
+    tree = request.getfixturevalue("second_release") if released else CHECKOUT
     async with in_process_coordinator(tmp_path, abort_grace_s=0.1) as node:
         server = ParticipantServer("store", coordinator=node.address)
         server.add(store.service)

@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
 
 
 async def test_released_sdk_drives_this_coordinator(second_release, tmp_path, monkeypatch):
-    traffic, environment = Traffic(monkeypatch), {**os.environ, "PYTHONPATH": python_path(second_release)}
+    traffic = Traffic(monkeypatch)
+    environment = {**os.environ, "PYTHONPATH": python_path(second_release)}
     async with in_process_coordinator(tmp_path) as node:
         command = (sys.executable, "-m", driven_orders.__name__, node.address)
         async with spawn_async(*command, cwd=CHECKOUT, env=environment, stdout=subprocess.PIPE) as process:
@@ -28,7 +29,8 @@ async def test_released_sdk_drives_this_coordinator(second_release, tmp_path, mo
 
 
 async def test_this_sdk_drives_the_released_coordinator(second_release, tmp_path, monkeypatch):
-    hellos, capacity_in = [], StartStream._capacity_in
+    hellos = []
+    capacity_in = StartStream._capacity_in
     monkeypatch.setattr(StartStream, "_capacity_in", lambda *both: hellos.append(both[1]) or capacity_in(*both))
     node = coordinator(tmp_path, PYTHONPATH=python_path(second_release))
     await node.start()

@@ -76,7 +76,8 @@ async def test_frozen_replica_rolls_nothing_back(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("released", [True, False], ids=["released", "current"])
 async def test_step_outlasts_the_body_timeout(released, request, tmp_path, monkeypatch):
-    frames, saga = count_frames(monkeypatch), naps(30 * SECOND, ONCE)
+    frames = count_frames(monkeypatch)
+    saga = naps(30 * SECOND, ONCE)
     tree = request.getfixturevalue("second_release") if released else CHECKOUT
     async with proxied(tmp_path, tree, location="client_body_timeout 1500ms;") as (client, _):
         while sum(frames) < 6:
@@ -86,7 +87,9 @@ async def test_step_outlasts_the_body_timeout(released, request, tmp_path, monke
 
 async def test_reload_with_a_shutdown_timeout_loses_no_call(tmp_path, monkeypatch):
     """The old worker cuts the requests that are still open after its timeout."""
-    frames, saga, loop = count_frames(monkeypatch), naps(30 * SECOND, ONCE), asyncio.get_running_loop()
+    frames = count_frames(monkeypatch)
+    saga = naps(30 * SECOND, ONCE)
+    loop = asyncio.get_running_loop()
     async with proxied(tmp_path, CHECKOUT, main="worker_shutdown_timeout 3s;") as (client, proxy):
         while sum(frames) < 6:
             await commit(client, saga)

@@ -116,7 +116,8 @@ def test_changed_option_is_named_in_both_directions(old, new, difference):
 )
 @with_workshop
 async def test_field_that_an_older_saga_refuses_is_named(rehearsal, old, new, signal):
-    old_saga, new_saga = checkout(old), checkout(new)
+    old_saga = checkout(old)
+    new_saga = checkout(new)
     (change,) = changes(old_saga, new_saga)
     assert ".status" in change
 

@@ -55,7 +55,8 @@ async def test_signal_at_another_node_during_a_fan_out_is_traced(postgres_ledger
 @pytest.mark.slow
 async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, tmp_path):
     """S12."""
-    saga, nap = Saga("s", input=Order), timedelta(seconds=2)
+    saga = Saga("s", input=Order)
+    nap = timedelta(seconds=2)
     saga.sleep("nap", nap)
     saga.wait_for_first("reply", Value, timeout=timedelta(milliseconds=1), on_timeout="continue")
     async with receiver() as sink:

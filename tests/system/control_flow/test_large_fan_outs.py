@@ -20,7 +20,8 @@ def parsed_sizes(monkeypatch):
         parse = original(kind)
         return lambda payload: sizes.append(len(payload)) or parse(payload)
 
-    original, sizes[:] = flow._parser, []
+    original = flow._parser
+    sizes[:] = []
     monkeypatch.setattr(flow, "_parser", counting)
 
 
@@ -30,7 +31,8 @@ sizes = []
 @pytest.mark.parametrize("source", ["input", "response", "fan_out"])
 @with_workshop
 async def test_each_list_is_parsed_a_few_times_and_not_per_item(rehearsal, source):
-    saga, order = Saga("s", input=Order), Order(jobs=[Job(f"job-{number}") for number in range(50)])
+    saga = Saga("s", input=Order)
+    order = Order(jobs=[Job(f"job-{number}") for number in range(50)])
     if source == "fan_out":
         jobs = saga.for_each("first", saga.input.jobs, work).responses
     else:
@@ -57,7 +59,8 @@ async def test_watch_of_a_large_saga_skips_versions_and_ends_at_once(rehearsal):
     saga.for_each("each", saga.input.jobs, work, concurrency=1)
     handle = await rehearsal.client.start(saga, Order(jobs=[Job("a")] * 100))
     seen = [(each, asyncio.get_running_loop().time()) async for each in handle.watch()]
-    (first, began_s), (last, ended_s) = seen[0], seen[-1]
+    first, began_s = seen[0]
+    last, ended_s = seen[-1]
     assert len(seen) < (last.write_count - first.write_count) / 2
     assert isinstance(handle.end(last), Committed)
     assert ended_s - began_s < 100 * 0.01 + 0.005
@@ -78,9 +81,11 @@ def work_per_item(saga, count):
 
 
 def test_work_per_item_is_flat_when_no_request_can_be_built():
-    saga, too_large = Saga("s", input=Order), echo(Order(names=["n" * 5_000]))
+    saga = Saga("s", input=Order)
+    too_large = echo(Order(names=["n" * 5_000]))
     saga.for_each("each", saga.input.jobs, lambda _: too_large, kind="read_only", best_effort=True, concurrency=1)
-    (small, _), (large, stored) = work_per_item(saga, 15), work_per_item(saga, 150)
+    small, _ = work_per_item(saga, 15)
+    large, stored = work_per_item(saga, 150)
     assert states(stored) == {"each": "SUCCEEDED"} | {f"each.{number}": "FAILED" for number in range(150)}
     assert large < small
 

@@ -33,7 +33,8 @@ class Texts:
     texts: list[str]
 
 
-worker, calls = Service("size.Worker"), []
+worker = Service("size.Worker")
+calls = []
 
 
 @worker.step
@@ -96,7 +97,8 @@ def fan_out(*, output=None, **options):
 @pytest.fixture
 def built(monkeypatch):
     """The size of each message that was built."""
-    sizes, build = [], Builder.build
+    sizes = []
+    build = Builder.build
 
     def counting(*arguments, **options):
         sizes.append(len(message := build(*arguments, **options)))

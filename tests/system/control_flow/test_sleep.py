@@ -29,7 +29,8 @@ from tests.system.control_flow.workshop import (
     workshop,
 )
 
-SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
+SECOND = timedelta(seconds=1)
+MINUTE = timedelta(minutes=1)
 
 cooling = Saga("cooling", input=Order)
 cooling.step("hold", work(Job("hold")))

@@ -83,7 +83,9 @@ async def test_item_compensation_reads_its_own_item_response_and_key(rehearsal):
 
 @with_workshop
 async def test_list_over_the_limit_runs_no_item(rehearsal):
-    direct, computed, order = Saga("direct", input=Order), Saga("computed", input=Order), Order(jobs=[Job()] * 1001)
+    direct = Saga("direct", input=Order)
+    computed = Saga("computed", input=Order)
+    order = Order(jobs=[Job()] * 1001)
     direct.for_each("each", direct.input.jobs, work)
     computed.for_each("each", computed.read_only("read", echo(computed.input)).response.jobs, work)
     with pytest.raises(InvalidRequestError, match=r"1001 items, and step each takes at most 1000"):

@@ -12,7 +12,8 @@ from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.system.control_flow.workshop import Decision, Job, Order, log, progress, states, with_workshop, work
 
 MINUTE = timedelta(minutes=1)
-YES, NO = Decision(approved=True, by="manager"), Decision(approved=False)
+YES = Decision(approved=True, by="manager")
+NO = Decision(approved=False)
 
 approval = Saga("approval", input=Order)
 approval.step("hold", work(Job("slow")))

@@ -37,7 +37,8 @@ def run_tool(name, *arguments):
 
 def instructions(stage, keyword):
     """Return the arguments of each such instruction in a Dockerfile stage and the stages that it extends."""
-    stages, found = {}, []
+    stages = {}
+    found = []
     for line in (DEPLOY / "Dockerfile").read_text().splitlines():
         word, _, rest = line.partition(" ")
         if word == "FROM":

@@ -80,7 +80,8 @@ def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
     workloads = {kind: spec for kind, spec in chart.items() if "template" in spec}
     assert workloads.keys() == {"Deployment", "Job"}
     for kind, workload in workloads.items():
-        metadata, pod = workload["template"]["metadata"], workload["template"]["spec"]
+        metadata = workload["template"]["metadata"]
+        pod = workload["template"]["spec"]
         assert metadata["annotations"] == {
             "scrape": "true",
             "port": "9464",
@@ -167,7 +168,8 @@ async def test_rendered_commands_serve_with_mutual_tls(site, postgres_database):
     chart = render(ALL_SECRETS, *(f"--set=ports.{name}={port}" for name, port in ports.items()))
 
     def run(workload):
-        arguments, environment = container_of(workload)["args"], environment_of(workload, postgres_database)
+        arguments = container_of(workload)["args"]
+        environment = environment_of(workload, postgres_database)
         return container(
             "coordinator", arguments, environment, localize=lambda text: text.replace("/etc/amends", str(site.folder))
         )

@@ -18,7 +18,8 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # ADK announces its experimental features.
 
-RESERVE, CHARGE = ("reserve", {"sku": "teapot", "quantity": 2}), ("charge", {"cents": 5_000})
+RESERVE = ("reserve", {"sku": "teapot", "quantity": 2})
+CHARGE = ("charge", {"cents": 5_000})
 GIVEN = {each.__name__: each for each in (LlmAgent, SagaSequence, saga_tool)} | {"reserve": reserve, "charge": charge}
 
 

@@ -8,7 +8,8 @@ from tests.support.docs.terminal import TIMEOUT_S
 from tests.support.participant.serving import as_step
 
 GUIDES = DOCS / "guides"
-OK, REJECTED = grpc.StatusCode.OK, grpc.StatusCode.FAILED_PRECONDITION
+OK = grpc.StatusCode.OK
+REJECTED = grpc.StatusCode.FAILED_PRECONDITION
 AIO_SERVER = """
 import asyncio, signal
 import grpc

@@ -30,14 +30,16 @@ BANKS = {"bank-a": ("alice:10000", "anna:500:frozen"), "bank-b": ("bob:2000", "b
 IN_ALL = 12_500
 """The total balance, which must never change."""
 
-ALICE, BOB = "bank-a/alice", "bank-b/bob"
+ALICE = "bank-a/alice"
+BOB = "bank-b/bob"
 
 END_BOUND_S = 30.0
 
 
 def transfer_of(minor_units: int, source: str = ALICE, target: str = BOB) -> Transfer:
     """Money from one account to another, each given as "bank/account"."""
-    (from_bank, from_account), (to_bank, to_account) = source.split("/"), target.split("/")
+    from_bank, from_account = source.split("/")
+    to_bank, to_account = target.split("/")
     return Transfer(
         from_bank=from_bank,
         from_account=from_account,

@@ -30,7 +30,8 @@ class HeldCalls(grpc.aio.ServerInterceptor):
     """Blocks calls before or after their handler."""
 
     def __init__(self, data: Path, points: list[str]) -> None:
-        self._folder, self._points = data / "held", frozenset(points)
+        self._folder = data / "held"
+        self._points = frozenset(points)
         self._folder.mkdir(exist_ok=True)
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:  # Any: as in gRPC's stubs

@@ -30,7 +30,8 @@ def only(
 
 def test_consistent_snapshot_has_no_findings() -> None:
     """S3, S4: two sagas that ended as they claim."""
-    (done, done_snapshot), (undone, undone_snapshot) = committed(), compensated()
+    done, done_snapshot = committed()
+    undone, undone_snapshot = compensated()
     snapshot = ShopSnapshot(
         calls=done_snapshot.calls + undone_snapshot.calls,
         active=done_snapshot.active + undone_snapshot.active,
@@ -192,7 +193,8 @@ def test_contradiction_in_compensated_saga_is_found(corrupt: Corruption) -> None
 
 def test_records_of_unknown_saga_are_found() -> None:
     """S1."""
-    (claim, snapshot), (_, strange) = committed(), committed("saga-9")
+    claim, snapshot = committed()
+    _, strange = committed("saga-9")
     both = replace(snapshot, calls=snapshot.calls + strange.calls, active=snapshot.active + strange.active)
     assert audit([claim], both) == (Finding("saga-9", "is in the databases, but no saga claims it"),)
 

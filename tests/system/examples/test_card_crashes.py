@@ -35,7 +35,8 @@ pytestmark = [pytest.mark.crash, pytest.mark.slow]
 
 BOUND_S = 90.0
 CALL_TIMEOUT = timedelta(seconds=60)
-COMMITTED, COMPENSATED = saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED
+COMMITTED = saga_pb2.Saga.STATE_COMMITTED
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
 
 paid = Saga("paid", input=AuthorizeRequest)
 authorize = paid.step(
@@ -123,7 +124,8 @@ class World:
 
     async def restart_provider(self) -> None:
         """Restart the provider on its port without blocking points."""
-        port, self.cards = self.cards.port, provider_process(self.data)
+        port = self.cards.port
+        self.cards = provider_process(self.data)
         self.cards.port = port
         await self.cards.start()
 

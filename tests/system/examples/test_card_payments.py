@@ -207,7 +207,8 @@ async def test_capture_charges_only_open_authorisations(tmp_path: Path) -> None:
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         made = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
-        capture, void = CaptureRequest(authorization_id=made.authorization_id), VoidRequest()
+        capture = CaptureRequest(authorization_id=made.authorization_id)
+        void = VoidRequest()
         await payments.Capture(capture, metadata=as_step("capture", kind="RETRIABLE"), timeout=CALL_TIMEOUT_S)
         other = as_step("capture_again", kind="RETRIABLE")
         with pytest.raises(grpc.aio.AioRpcError) as again:

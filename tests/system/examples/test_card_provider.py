@@ -150,7 +150,8 @@ async def test_a_bad_request_is_explained(
 async def test_keys_survive_a_crash(tmp_path: Path, moment: str, made: int) -> None:
     """S2."""
     fault = f"authorizations:customer_id=ada:{moment}:die"
-    process, again = provider_process(tmp_path, fault), provider_process(tmp_path)
+    process = provider_process(tmp_path, fault)
+    again = provider_process(tmp_path)
     try:
         await process.start()
         with pytest.raises(CardsUnknownError):

@@ -51,7 +51,8 @@ def is_gone(process_id: int) -> bool:
 @contextmanager
 def demo(log: Path, *arguments: str, **settings: str) -> Generator[subprocess.Popen[bytes]]:
     """Run the demo. Cleanup uses SIGTERM so that the demo stops its own children."""
-    command, environment = [sys.executable, "-m", "tools.demos.shop", *arguments], {**os.environ, **settings}
+    command = [sys.executable, "-m", "tools.demos.shop", *arguments]
+    environment = {**os.environ, **settings}
     with log.open("wb") as file, spawn(command, stop=signal.SIGTERM, stdout=file, stderr=file, env=environment) as run:
         yield run
 

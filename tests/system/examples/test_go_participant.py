@@ -240,7 +240,8 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: Process
 async def test_mutual_tls_token_and_rotation(
     binary: Path, database: str, points_db: PointsDatabase, tmp_path: Path
 ) -> None:
-    site, spend = Site(tmp_path), SpendRequest(customer_id=points_db.open_account("secure"), point_count=1)
+    site = Site(tmp_path)
+    spend = SpendRequest(customer_id=points_db.open_account("secure"), point_count=1)
     token = create_token(site.auth_file, name="points", roles=["participant"], participants=["points"], serves=["*"])
     async with site.coordinator(), site.client("operator") as client:
         program = points_process(binary, database=database, coordinator=site.address, log=tmp_path / "points.log")

@@ -7,11 +7,9 @@ from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.validation.registration import resolve
 from shop.saga import order
 
-COMPENSATABLE, PIVOT, RETRIABLE = (
-    StepKind.STEP_KIND_COMPENSATABLE,
-    StepKind.STEP_KIND_PIVOT,
-    StepKind.STEP_KIND_RETRIABLE,
-)
+COMPENSATABLE = StepKind.STEP_KIND_COMPENSATABLE
+PIVOT = StepKind.STEP_KIND_PIVOT
+RETRIABLE = StepKind.STEP_KIND_RETRIABLE
 
 
 def resolved() -> SagaDefinition:

@@ -76,7 +76,8 @@ class Served:
 async def _served(
     request: pytest.FixtureRequest, postgres: PostgresServer, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncGenerator[Served]:
-    name, data = postgres.create_database(), tmp_path_factory.mktemp("points")
+    name = postgres.create_database()
+    data = tmp_path_factory.mktemp("points")
     database = postgres.url(name)
     serving = in_go(database, data) if request.param == "go" else in_python(database)
     async with serving as address, grpc.aio.insecure_channel(address) as channel:
@@ -282,7 +283,8 @@ async def test_long_rejection_passes_nginx(served):
 async def test_only_a_response_that_the_coordinator_retries_is_not_replayed(served, kind, header, condition, runs):
     """S3: each run takes 50 points, and the second one leaves none."""
     name = f"again-{uuid.uuid4()}"
-    step, ann = served.told(name, header, condition, kind=kind), served.points_db.open_account(name)
+    step = served.told(name, header, condition, kind=kind)
+    ann = served.points_db.open_account(name)
     answers = [await step.spend(50, customer=ann) for _ in range(3)]
     assert len({str(answer) for answer in answers}) == runs
 

@@ -72,7 +72,8 @@ class Registry(RegistryServiceServicer):
 
 @asynccontextmanager
 async def registry() -> AsyncGenerator[tuple[Registry, str]]:
-    servicer, server = Registry(), grpc.aio.server()
+    servicer = Registry()
+    server = grpc.aio.server()
     add_RegistryServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -106,7 +106,8 @@ async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) ->
 
 async def test_rejection_has_no_effect_and_is_replayed(tmp_path: Path) -> None:
     """S4."""
-    too_many, again = ReserveRequest(sku="kettle", quantity=11), as_step("reserve", attempt=2)
+    too_many = ReserveRequest(sku="kettle", quantity=11)
+    again = as_step("reserve", attempt=2)
     async with serving("inventory", tmp_path) as channel:
         for metadata in (as_step("reserve"), again):
             with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -160,7 +161,8 @@ async def test_stock_is_reserved_refused_and_released(tmp_path: Path) -> None:
     free = "SELECT free_count FROM stock WHERE sku = 'kettle'"
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
-        seven, release = ReserveRequest(sku="kettle", quantity=7), as_step("reserve", direction="compensation")
+        seven = ReserveRequest(sku="kettle", quantity=7)
+        release = as_step("reserve", direction="compensation")
         made = await inventory.Reserve(seven, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await inventory.Reserve(seven, metadata=as_step("reserve", saga_id="saga-2"), timeout=CALL_TIMEOUT_S)
@@ -217,7 +219,8 @@ async def test_notification_is_sent_once(tmp_path: Path) -> None:
     answers: list[str] = []
     for attempt in (1, 2):
         async with serving("notifications", tmp_path) as channel:
-            notifications, metadata = NotificationsServiceStub(channel), as_step("notify", attempt=attempt)
+            notifications = NotificationsServiceStub(channel)
+            metadata = as_step("notify", attempt=attempt)
             sent = await notifications.Send(letter, metadata=metadata, timeout=CALL_TIMEOUT_S)
             answers.append(sent.message_id)
     assert rows(tmp_path, "notifications", "SELECT message_id FROM message") == [(answers[0],)]

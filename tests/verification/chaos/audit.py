@@ -22,7 +22,8 @@ async def audit(system, load):
     evidences = {each.saga_id: each for first in load.evidences for each in first.family()}
     findings = []
     for violation in judge(PROCESS_FAULTS, load.evidences, rows):
-        kind, evidence = violation.rule if violation.rule in KINDS else "inconsistent", evidences.get(violation.saga_id)
+        kind = violation.rule if violation.rule in KINDS else "inconsistent"
+        evidence = evidences.get(violation.saga_id)
         details = "" if evidence is None or len(findings) >= DETAILED else f"\n{describe(evidence.saga)}\n{evidence}"
         findings.append((kind, f"{violation}{details}"))
     findings += await audit_transfers(system, load.transfers)

@@ -30,8 +30,12 @@ class System:
     """
 
     def __init__(self, data, primary, standby, lease_s):
-        self.data, self.primary, self.standby = data, primary, standby
-        self.takeovers_s, self.fencings_s, self.interrupted_children = [], [], 0
+        self.data = data
+        self.primary = primary
+        self.standby = standby
+        self.takeovers_s = []
+        self.fencings_s = []
+        self.interrupted_children = 0
         # The standby comes first, so a node must look for the primary.
         self.url = f"postgresql://postgres@127.0.0.1:{standby.port},127.0.0.1:{primary.port}/postgres"
         settings = {

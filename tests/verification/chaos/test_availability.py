@@ -43,7 +43,8 @@ async def test_primary_failover_loses_nothing_acknowledged(system):
         SagaClient(system.target, unavailable_timeout=outage) as client,
     ):
         # The load repeats these starts. `started_at` is part of the input, so it must not change.
-        saga, now = Saga("plain", (Step("a"),)), datetime.now(UTC)
+        saga = Saga("plain", (Step("a"),))
+        now = datetime.now(UTC)
         first, unreplicated = (Evidence(name, saga, started_at=now) for name in ("first", "unreplicated"))
         await start(client, first)  # registers the definition
         load.add(first)

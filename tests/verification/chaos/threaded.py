@@ -13,7 +13,8 @@ class Threaded:
     """Runs each blocking method of a client, handle or saga in a thread. As in sync code, nothing cancels it."""
 
     def __init__(self, blocking, threads):
-        self._blocking, self._threads = blocking, threads
+        self._blocking = blocking
+        self._threads = threads
 
     def __getattr__(self, name):
         member = getattr(self._blocking, name)

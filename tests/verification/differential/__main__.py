@@ -17,7 +17,8 @@ def main():
     parser.add_argument("--replay", metavar="TOKEN", help="run the program that a mismatch printed")
     parser.add_argument("--no-shrink", action="store_true", help="print the first mismatch as it was drawn")
     parser.add_argument("--refusals", action="store_true", help="count the refusals of code that plain Python runs")
-    options, tally = parser.parse_args(), Tally()
+    options = parser.parse_args()
+    tally = Tally()
     logging.disable()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     lines = []

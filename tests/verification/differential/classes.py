@@ -77,13 +77,16 @@ class Schema(dict):
 
 def draw_schema(dice):
     """The classes share a few annotations, so that their fields can be bound to each other."""
-    schema, pool, count = Schema(), [], 0
+    schema = Schema()
+    pool = []
+    count = 0
     for name in ("Alpha", "Beta", "Gamma", "Delta")[: 2 + dice.below(3)]:
         base = dice.choice(list(schema.values())) if schema and dice.chance(15) else None
         kind = base.kind if base else dice.choice(["dataclass", "model", "dataclass", "model", "pydantic"])
         frozen, opaque = (base.frozen, base.opaque) if base else (dice.chance(20), kind == "model" and dice.chance(5))
         setting = base.setting if base else dice.choice(SETTINGS) if kind != "dataclass" and dice.chance(30) else ""
-        owner, fields = Class(name, kind, (), base.name if base else "", frozen, opaque, setting), []
+        owner = Class(name, kind, (), base.name if base else "", frozen, opaque, setting)
+        fields = []
         for _ in range(1 + dice.below(4)):
             if pool and dice.chance(45):
                 hint = dice.choice(pool)
@@ -98,7 +101,8 @@ def draw_schema(dice):
 
 
 def _draw_field(dice, schema, owner, name, hint):
-    is_pydantic, field = owner.kind != "dataclass", Field(name, hint)
+    is_pydantic = owner.kind != "dataclass"
+    field = Field(name, hint)
     if is_pydantic and not owner.opaque and dice.chance(15):
         field = Field(name, hint := dice.choice(CONSTRAINED))
     elif _change(hint) and dice.chance(30):
@@ -141,7 +145,8 @@ def draw_edit(dice, schema):
     else:
         old = new = dice.choice(editable)
         if edit == "rename":
-            new, renamed = replace(old, name="f99", alias=""), {old.name: "f99", "f99": old.name}
+            new = replace(old, name="f99", alias="")
+            renamed = {old.name: "f99", "f99": old.name}
         elif edit == "retype":
             new = replace(old, hint=SCALARS["bytes" if "int" in old.hint.key else "int"], default="")
         elif edit == "default" and "Secret" not in old.hint.text and not _names_class(old.hint):
@@ -176,9 +181,12 @@ def _class_source(owner, schema):
 
 def _validators(owner, schema):
     """Return the lines that go before the class, and those of its methods."""
-    functions, body, hooked = [], [], []
+    functions = []
+    body = []
+    hooked = []
     for field in owner.own:
-        name, kind = field.name, field.validator
+        name = field.name
+        kind = field.validator
         if kind in ("AfterValidator", "BeforeValidator"):
             functions += [f"def validate_{name}(value):", *_indent([*_statements(field), "return value"]), "", ""]
         elif kind in ("after", "before", "wrap"):

@@ -82,13 +82,20 @@ class Plain:
     """Evaluates the expressions of one case with real values."""
 
     def __init__(self, program, module, edited):
-        self._program, self._module, self._edited = program, module, edited
+        self._program = program
+        self._module = module
+        self._edited = edited
         self._fields = {name: each for owner in program.schema.values() for each in owner.own
                         for name in (each.name, each.argument)}  # fmt: skip
-        self._values, self._calls, self._json_roots, self._json_models = {}, [], set(), []
+        self._values = {}
+        self._calls = []
+        self._json_roots = set()
+        self._json_models = []
 
     def run(self, case):
-        self._values, self._calls, self._json_models = {}, [], []
+        self._values = {}
+        self._calls = []
+        self._json_models = []
         unvalidated = () if self._program.is_built else ("cli", "protojson")
         self._json_roots = {name for name, sent in case.sent.items() if sent.entry in unvalidated}
         try:
@@ -191,7 +198,8 @@ class Plain:
         for name in names:
             if value is None or value is ABSENT:
                 return ABSENT
-            owner, value = value, getattr(value, name, Lacking())
+            owner = value
+            value = getattr(value, name, Lacking())
             if isinstance(value, Lacking):
                 raise TypeError(f"{name} is missing")
             if isinstance(owner, pydantic.BaseModel):  # A dataclass's checks run only where it is passed whole.

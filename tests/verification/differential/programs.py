@@ -20,7 +20,8 @@ class Dice:
     """Makes every choice of a program from `below(n)`. Zero is always the simplest choice."""
 
     def __init__(self, below):
-        self._below, self.rolls = below, []
+        self._below = below
+        self.rolls = []
 
     def below(self, limit):
         if limit == 1:
@@ -105,7 +106,9 @@ def draw_program(dice):
 
 class _Writer:
     def __init__(self, dice, program):
-        self._dice, self._program, self._schema = dice, program, program.schema
+        self._dice = dice
+        self._program = program
+        self._schema = program.schema
         self._paths = self._under("input", self._schema[program.input].hint, absent=False)
 
     def define(self, signature, expression, *, edited=False):
@@ -113,7 +116,9 @@ class _Writer:
         functions.append(f"def {signature}:\n    return {expression}\n")
 
     def add_step(self, name, *, is_last):
-        dice, schema, before = self._dice, self._schema, self._paths
+        dice = self._dice
+        schema = self._schema
+        before = self._paths
         request = response = dice.choice(list(schema))
         tested = [each for each in before if ".request" not in each.text and "*" not in each.text]
         lists = [each for each in tested if each.hint.bare.form in ("list", "tuple")]
@@ -127,7 +132,8 @@ class _Writer:
             wholes = [each for each in self._paths if each.hint.bare.form == "class" and not each.may_be_absent]
             if wholes and dice.chance(35):
                 whole = dice.choice(wholes)
-                request, expression = whole.hint.bare.text, f's.read("{whole.text}")'
+                request = whole.hint.bare.text
+                expression = f's.read("{whole.text}")'
             else:
                 expression = self.construct(request, "bind")
             self.define(f"request_{name}(s)", expression)
@@ -143,7 +149,9 @@ class _Writer:
         self._paths = before + self._results(self._program.steps[-1], absent=is_conditional)
 
     def add_case(self, index):
-        dice, program, sent = self._dice, self._program, {}
+        dice = self._dice
+        program = self._program
+        sent = {}
         signals = {each.name: each.response for each in program.steps if each.form == "signal"}
         for name, owner in {"input": program.input, **signals}.items():
             entry = dice.choice(ENTRIES)
@@ -157,7 +165,8 @@ class _Writer:
 
     def construct(self, name, builder):
         """Return a call of a class's constructor, of `bind` or of `nested`."""
-        dice, owner = self._dice, self._schema[name]
+        dice = self._dice
+        owner = self._schema[name]
         fields = [each for each in self._schema.fields(name) if not each.default or dice.chance(65)]
         inner = "nested" if owner.kind == "dataclass" else "nested_in_pydantic"
         arguments = ", ".join(f"{each.argument}={self._expression(each.hint, inner, each)}" for each in fields)
@@ -167,7 +176,8 @@ class _Writer:
         return f"s.{'new' if uses_constructor else builder}({name})({arguments})"
 
     def _expression(self, hint, builder, target=None):
-        dice, values = self._dice, Values(self._dice, self._schema)
+        dice = self._dice
+        values = Values(self._dice, self._schema)
         takes_absent = target is not None and (target.default or hint.form == "optional" or hint.is_collection)
         fitting = [each for each in self._paths if (takes_absent or not each.may_be_absent) and _fits(each.hint, hint)]
         exact = [each for each in fitting if each.hint.form != "optional" or hint.form in ("optional", "json")]
@@ -193,7 +203,8 @@ class _Writer:
         if not fields:
             return False
         path = dice.choice(fields)
-        hint, test = path.hint.bare, f's.is_set("{path.text}")'
+        hint = path.hint.bare
+        test = f's.is_set("{path.text}")'
         if hint.key == "bool" and dice.chance(70):
             test = f's.is_true("{path.text}")'
         elif hint.key in _CHOICES and dice.chance(60):
@@ -229,7 +240,8 @@ _JSON_SCALARS = {SCALARS[name].key for name in ("int", "str", "bool", "float")}
 
 def _fits(source, target):
     """Whether a type checker accepts the binding, or would after a test for None."""
-    source, target = source.bare, target.bare
+    source = source.bare
+    target = target.bare
     if target.form == "json" and source.key in _JSON_SCALARS:
         return True
     return source.key == target.key or (target.form == "union" and source.key in [each.key for each in target.parts])

@@ -47,7 +47,8 @@ class References:
     not_ = staticmethod(amends.not_)
 
     def __init__(self, roots, bind=None):
-        self._roots, self.bind = roots, bind
+        self._roots = roots
+        self.bind = bind
 
     def read(self, path):
         root, *names = path.split(".")
@@ -71,7 +72,8 @@ class Participant(grpc.aio.ServerInterceptor):
     """Serves both versions of the steps and records their calls. While `is_edited`, calls go to the edited version."""
 
     def __init__(self, program, module, edited):
-        self.calls, self.is_edited = [], False
+        self.calls = []
+        self.is_edited = False
         self.services = [amends.Service(f"{module.__name__}.{name}") for name in ("Steps", "Edited")]
         calls = [each for each in program.steps if each.form != "signal"]
         self.steps = {each.name: self._declare(self.services[0], module, each) for each in calls}
@@ -119,7 +121,8 @@ class _Details(NamedTuple):
 def check_program(program, folder):
     """Return a verdict per case, or a single one if the SDK refuses the program."""
     name = f"payloads{next(_numbers)}"
-    world.case, world.expired = 0, False
+    world.case = 0
+    world.expired = False
     with (
         imported(folder / f"{name}.py", program.source()) as module,
         imported(folder / f"{name}_edited.py", program.source(edited=True)) as edited,
@@ -145,7 +148,8 @@ def imported(path, source):
 
 
 def _define(program, module, participant):
-    steps, output = participant.steps, getattr(module, program.output, None)
+    steps = participant.steps
+    output = getattr(module, program.output, None)
     built_by = participant.services[0] if program.is_built else None
     saga = amends.Saga("generated", input=getattr(module, program.input), output=output, built_by=built_by)
     roots = {"input": saga.input}
@@ -156,7 +160,8 @@ def _define(program, module, participant):
         return request if isinstance(request, amends.Call) else steps[name](request)
 
     for step in program.steps:
-        name, options = step.name, {}
+        name = step.name
+        options = {}
         if when := getattr(module, f"when_{name}", None):
             options["when"] = when(References(roots))
         if test := getattr(module, f"rejected_{name}", None):
@@ -176,12 +181,16 @@ def _define(program, module, participant):
 
 class _Run:
     def __init__(self, program, modules, participant, saga):
-        self._program, self._participant, self._saga = program, participant, saga
+        self._program = program
+        self._participant = participant
+        self._saga = saga
         self._module, self._edited = modules
-        self._oracle, self._definition = Plain(program, *modules), saga.definition()
+        self._oracle = Plain(program, *modules)
+        self._definition = saga.definition()
 
     async def all_cases(self):
-        participant, verdicts = self._participant, []
+        participant = self._participant
+        verdicts = []
         served = {"steps": participant.services} if participant.services else {}
         async with Rehearsal(served, interceptors={"steps": [participant]}) as self._rehearsal:
             self._api = SagaServiceStub(self._rehearsal.channel)
@@ -190,7 +199,9 @@ class _Run:
             except grpc.aio.AioRpcError as error:
                 return [_refusal(error.details(), needless=True)]
             for world.case, case in enumerate(self._program.cases, 1):
-                world.expired, participant.calls, participant.is_edited = False, [], case.edited_participant
+                world.expired = False
+                participant.calls = []
+                participant.is_edited = case.edited_participant
                 expected = self._oracle.run(case)
                 verdict = _compare(expected, *await self._play(case), participant.calls, self._program)
                 if self._program.is_built and "built_by" in verdict.refusal:
@@ -202,7 +213,8 @@ class _Run:
 
     async def _play(self, case):
         """Return the saga's ending, and its output or the text of its refusal."""
-        client, saga_id = self._rehearsal.client, f"s{world.case}"
+        client = self._rehearsal.client
+        saga_id = f"s{world.case}"
         try:
             await self._send(saga_id, case.sent["input"], self._program.input)
         except REFUSALS as error:
@@ -235,7 +247,9 @@ class _Run:
         return ""
 
     async def _send(self, saga_id, sent, owner, signal=""):
-        client, kind, payload = self._rehearsal.client, message_class(getattr(self._module, owner)), Any()
+        client = self._rehearsal.client
+        kind = message_class(getattr(self._module, owner))
+        payload = Any()
         if sent.entry == "sdk":
             value = getattr(self._module, sent.function)()
             return await (
@@ -281,10 +295,12 @@ def _compare(expected, ending, result, calls, program):
 
 def _undo_problem(actions, calls, program, expected, is_unreadable):
     """Whatever an action accepted must reach its lookup and its compensation."""
-    last, left = program.steps[-1], [(each["action"], each["request"], each["response"]) for each in actions]
+    last = program.steps[-1]
+    left = [(each["action"], each["request"], each["response"]) for each in actions]
     for each in calls:
         if "undo" in each and each["response"] == "None" and left and is_unreadable:
-            left[-1], is_unreadable = (*left[-1][:2], "None"), False  # Its outcome counts as unknown.
+            left[-1] = (*left[-1][:2], "None")
+            is_unreadable = False  # Its outcome counts as unknown.
         if "lookup" in each and (each["lookup"], each["request"], "None") not in left:
             return "a lookup got another request than its action"
         if "undo" in each:

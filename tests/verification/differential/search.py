@@ -92,7 +92,8 @@ def replay(token, tally):
 
 def search(tally, *, cases, seed, shrink=True, form="declared"):
     """Run until the tally has at least `cases` cases, or raise `MismatchError`."""
-    seen, found = set(), []
+    seen = set()
+    found = []
 
     @hypothesis.settings(
         max_examples=PROGRAMS_PER_SEED,

@@ -13,11 +13,15 @@ class Values:
     """
 
     def __init__(self, dice, schema, entry="sdk", flaws=0):
-        self._dice, self._schema, self._is_proto, self._flaws = dice, schema, entry == "protojson", flaws
+        self._dice = dice
+        self._schema = schema
+        self._is_proto = entry == "protojson"
+        self._flaws = flaws
         self._is_json = entry in ("cli", "protojson")
 
     def of(self, hint, *, in_pydantic=False):
-        dice, form = self._dice, hint.form
+        dice = self._dice
+        form = hint.form
         if hint.values:
             value = dice.choice(hint.values)
             # Protobuf's `Value` has the same bytes for 1.0 and 1.
@@ -63,9 +67,11 @@ class Values:
         return Value(value.source, {"$value": value.json}) if is_boxed else value
 
     def _instance(self, owner, in_pydantic):
-        arguments, json = [], {}
+        arguments = []
+        json = {}
         for field in self._schema.fields(owner.name):
-            hint, is_flawed = field.hint, self._flaws > 0 and self._dice.chance(40)
+            hint = field.hint
+            is_flawed = self._flaws > 0 and self._dice.chance(40)
             self._flaws -= is_flawed
             if is_flawed and field.checks:
                 value = next(Value(REFUSED[key], text) for key, text in _REFUSED_JSON if key == hint.bare.key)

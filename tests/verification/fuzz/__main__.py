@@ -94,9 +94,12 @@ async def release_holds(channel, headers):
 
 async def fuzz(url, folder, count, seed, *, authenticates):
     """Send `count` mutated requests and return the totals."""
-    totals, statuses = Counter(), Counter()
+    totals = Counter()
+    statuses = Counter()
     node = coordinator(folder, AMENDS_LEDGER_URL=url, AMENDS_LOG_LEVEL="warning", AMENDS_LOG_FORMAT="json")
-    credentials, callers, rng = None, [()], random.Random(f"{seed}/callers")
+    credentials = None
+    callers = [()]
+    rng = random.Random(f"{seed}/callers")
     if authenticates:
         token, callers = create_callers(folder / "auth.toml")
         credentials = Credentials(token=token)

@@ -34,7 +34,8 @@ def mutate(rng, message, depth=0):
         return
     nested = [field for field, _ in message.ListFields() if field.message_type]
     field = rng.choice(nested if nested and rng.random() < 0.5 else message.DESCRIPTOR.fields)
-    value, kind = getattr(message, field.name), field.message_type
+    value = getattr(message, field.name)
+    kind = field.message_type
     if rng.random() < 0.08:
         message.ClearField(field.name)
     elif kind and kind.GetOptions().map_entry:

@@ -74,7 +74,8 @@ class Requests:
     """A seeded sequence of requests. Neighbouring requests share a few saga ids, so they meet sagas in every state."""
 
     def __init__(self, rng, participant_address):
-        self._rng, self._address = rng, participant_address
+        self._rng = rng
+        self._address = participant_address
         self._count = 0
 
     def next(self):
@@ -136,12 +137,14 @@ class Requests:
         return values
 
     def _plausible(self, descriptor):
-        rng, kind = self._rng, descriptor.name.removesuffix("Request")
+        rng = self._rng
+        kind = descriptor.name.removesuffix("Request")
         if kind == "RegisterParticipant":
             return announcement("other", self._address, services=["typed.v1.TravelService"])
         if kind == "OpenStarts":
             return start_service_pb2.OpenStartsRequest(starts=[self._batched(number) for number in (1, 2)])
-        saga, epoch = rng.choice(SAGAS), self._count // 300
+        saga = rng.choice(SAGAS)
+        epoch = self._count // 300
         opened = kind in {"OpenSaga", "ReportStep"} or "driver" in descriptor.fields_by_name
         opened ^= rng.random() < (0.05 if opened or kind == "StartSaga" else 0.2)
         scope = rng.choice(("SCOPE_PARTICIPANT", "SCOPE_DEFINITION", "SCOPE_EVERYTHING"))

@@ -22,8 +22,10 @@ class Deployment(Rehearsal):
 
     def __init__(self, services, **options):
         super().__init__(services, **options)
-        self._services, self._registry = services, RegistryServiceStub(self.channel)
-        self._starts_held, self._clock_lead_us = False, 0
+        self._services = services
+        self._registry = RegistryServiceStub(self.channel)
+        self._starts_held = False
+        self._clock_lead_us = 0
         now = self._clock.now
         self.epoch_s = now() / 1e6 - self._loop.time()
         self._clock.now = lambda: now() + self._clock_lead_us
@@ -78,7 +80,9 @@ class Deployment(Rehearsal):
     async def restore(self, backup, downtime_s):
         """Stop the node, and start one held on the backup. Without a backup no write is lost. Return the stop time."""
         await self._stop(downtime_s)
-        stopped_s, self._store, self._starts_held = self._loop.time(), backup or self._store, True
+        stopped_s = self._loop.time()
+        self._store = backup or self._store
+        self._starts_held = True
         await _until(lambda: self._incarnation, interval_s=1)
         return stopped_s
 
@@ -103,7 +107,8 @@ class Deployment(Rehearsal):
     async def announce(self, name, number, barriers):
         """Register an instance. `barriers` says which of its services have gained or lost the annotation."""
         request = registration_of(name, self._services[name])
-        request.instance.instance_id, request.instance.address = f"{name}-{number}", f"{name}:{number}"
+        request.instance.instance_id = f"{name}-{number}"
+        request.instance.address = f"{name}:{number}"
         services = (each for file in request.descriptors.file for each in file.service if each.name in barriers)
         for service in services:
             for method in service.method:

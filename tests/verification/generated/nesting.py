@@ -116,7 +116,9 @@ class PairNetwork(Network):
 
     def __init__(self, scenario, databases):
         super().__init__(scenario, databases)
-        self.is_down, self.written, self._sent = False, asyncio.Event(), Counter()
+        self.is_down = False
+        self.written = asyncio.Event()
+        self._sent = Counter()
         self.backup_step = ""
         self.backup = None
 
@@ -159,7 +161,8 @@ class Family:
     """Reads the first saga and its descendants from the ledger."""
 
     def __init__(self, rehearsal, saga):
-        self._rehearsal, self._saga = rehearsal, saga
+        self._rehearsal = rehearsal
+        self._saga = saga
 
     @property
     def sagas(self):
@@ -185,7 +188,8 @@ class Family:
         Each saga has its own point of no return, and that of the running child is the whole saga's. An ancestor on the
         other side of its own would refuse an abort that is in time, or undo a child for which it is too late.
         """
-        sagas, line = self.sagas, [SAGA_ID]
+        sagas = self.sagas
+        line = [SAGA_ID]
         while (child := sagas.get(f"{line[-1]}~kid")) and not child.state.ended:
             line.append(child.id)
         while len({sagas[each].point_of_no_return_passed for each in line}) > 1:
@@ -237,7 +241,9 @@ class PairSimulation(Simulation):
 
     def __init__(self, pair, saga):
         super().__init__(pair.scenario)
-        self._pair, self._saga, self._family = pair, saga, Family(self._rehearsal, saga)
+        self._pair = pair
+        self._saga = saga
+        self._family = Family(self._rehearsal, saga)
         self._operators = {}
         self._hold = None
         self._retrying = None
@@ -246,7 +252,9 @@ class PairSimulation(Simulation):
 
     async def observe(self, *, trace):
         """Return the observation of each round, and the timeline."""
-        observations, events, reply = [], iter(self._pair.events), ""
+        observations = []
+        events = iter(self._pair.events)
+        reply = ""
         async with self._running() as host:
             host.quiet_s = 0
             if self._pair.first_hold:
@@ -331,7 +339,8 @@ class PairSimulation(Simulation):
                 return
 
     async def _observation(self, host, reply):
-        family, rows = self._family, self._databases["left"].rows()
+        family = self._family
+        rows = self._databases["left"].rows()
         first = family.sagas[SAGA_ID]
         outcome = (str(first.state), family.failure_reason(), first.unproven)
         # A termination can end a paused saga, but a parent must first read its child.
@@ -353,7 +362,8 @@ class PairSimulation(Simulation):
     def _alerts(self):
         """A parent stays `COMPENSATING` while its child needs an operator, so both alerts on rollbacks count as one."""
         now = self._rehearsal.instant
-        measures, since = measures_of(list(self._rehearsal.records.values()), now), now - STUCK.total_seconds() * 1e6
+        measures = measures_of(list(self._rehearsal.records.values()), now)
+        since = now - STUCK.total_seconds() * 1e6
         times = {
             "retrying": measures.oldest_stalled_time,
             "overdue": measures.oldest_due_time,

@@ -47,13 +47,17 @@ class Network(NoFault):
     """
 
     def __init__(self, scenario, databases):
-        self._scenario, self._databases = scenario, databases
+        self._scenario = scenario
+        self._databases = databases
         self._sagas = {saga.name: saga for saga in scenario.sagas}
-        self._counts, self._turned_away = Counter(), set()
-        self.rehearsal, self.has_second_instance = None, False
+        self._counts = Counter()
+        self._turned_away = set()
+        self.rehearsal = None
+        self.has_second_instance = False
 
     async def call(self, site, send):
-        kind, name = self._fault_of(site), f"{site.key} {site.attempt}"
+        kind = self._fault_of(site)
+        name = f"{site.key} {site.attempt}"
         if self._is_active("down", site.participant):
             kind = "refuse"
         elif self._is_active("hung", site.participant):
@@ -176,7 +180,8 @@ class ClientChannel:
     """A client's channel to the coordinator, whose unary calls cross the network."""
 
     def __init__(self, network):
-        self._network, self._channel = network, network.rehearsal.channel
+        self._network = network
+        self._channel = network.rehearsal.channel
 
     def __getattr__(self, name):
         return getattr(self._channel, name)

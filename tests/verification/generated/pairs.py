@@ -12,7 +12,9 @@ from tests.support.generated.draw import Dice
 from tests.support.generated.scenario import HANDLER, CallFault, Incident, Saga, Scenario, Step
 
 ROUND_S = 1_200
-TIMER_LAG_S, TIMEOUT_LAG_S, BRANCH_LAG_S = 90, 660, 840
+TIMER_LAG_S = 90
+TIMEOUT_LAG_S = 660
+BRANCH_LAG_S = 840
 """How far into a round a sleep or wait, a saga's timeout, and the wait of a parallel branch end."""
 LONG_S = 100 * 3_600
 EVENT_ROUNDS = 7
@@ -111,7 +113,8 @@ def _draw_events(dice, commands):
     if span == "restore" and begin and dice.chance(0.6):
         events[dice.randrange(begin)] = "back_up"
     if span:
-        events[begin], events[end] = span, "up" if span == "down" else "release"
+        events[begin] = span
+        events[end] = "up" if span == "down" else "release"
     for _ in range(dice.choice((0, 1, 1, 1, 2))):
         free = [number for number, event in enumerate(events) if not event]
         events[dice.choice(free[:2])] = dice.choice(commands)
@@ -121,7 +124,8 @@ def _draw_events(dice, commands):
 def _draw_sagas(dice):
     """Most children sleep or wait, because others end before the first event."""
     while True:
-        whole, owner = _draw_whole(dice), dice.choice(("parent", "child", "child", "nobody", "nobody"))
+        whole = _draw_whole(dice)
+        owner = dice.choice(("parent", "child", "child", "nobody", "nobody"))
         whole = replace(whole, timeout_s=LONG_S if owner == "nobody" else _draw_timeout_s(dice, whole.steps))
         nested = _nest(dice, whole, owner, dice.choice((1, 1, 2)))
         if nested and (_count_timers(nested) < _count_timers(whole) or dice.chance(0.25)):
@@ -139,7 +143,8 @@ def _draw_whole(dice):
         forms.append(dice.choice(("pivot", "pivot", "retriable")))
         forms += [dice.choice(("retriable", "retriable", *TIMERS)) for _ in range(dice.randint(0, 2))]
     forms += ["on_compensated"] * dice.chance(0.2)
-    dice.trouble, names = dice.choice((0, 0, 1, 1, 2)), "abcdefghi"
+    dice.trouble = dice.choice((0, 0, 1, 1, 2))
+    names = "abcdefghi"
     steps = [_draw_step(dice, name, form) for name, form in zip(names, forms, strict=False)]
     for number in range(_point_of(steps), len(steps)):  # registration refuses any other signal that can be rejected
         if steps[number].form == "wait_for" and steps[number].behavior:
@@ -217,7 +222,8 @@ def _nest(dice, saga, owner, generations):
 
 def _runs(steps, owner):
     """Yield the bounds of each run that can move, with the form of the step that replaces it."""
-    count, point = sum(step.form != "on_compensated" for step in steps), _point_of(steps)
+    count = sum(step.form != "on_compensated" for step in steps)
+    point = _point_of(steps)
     for first in range(count):
         starts_at_once = not any(step.form in TIMERS or step.behavior or step.faults for step in steps[:first])
         for end in range(first + 1, count + 1):
@@ -238,7 +244,8 @@ def _runs(steps, owner):
 
 def wrap(saga, first, end, form, *, keeps_timeout=False):
     """Return the saga with `steps[first:end]` in a child. A second child undoes those steps once it has committed."""
-    steps, timeout_s = saga.steps[first:end], LONG_S if keeps_timeout else saga.timeout_s
+    steps = saga.steps[first:end]
+    timeout_s = LONG_S if keeps_timeout else saga.timeout_s
     child = Saga(f"{saga.name}_kid", steps, timeout_s=timeout_s, policy=saga.policy)
     step = Step("kid", form, child=child)
     if form == "step":

@@ -58,11 +58,13 @@ def _participants(*, declares, has_limits):
 
 
 class Simulation:
-    network_type, settings = Network, ()
+    network_type = Network
+    settings = ()
 
     def __init__(self, scenario):
         self._databases, services = _participants(declares=scenario.declares, has_limits=scenario.has_limits)
-        self._scenario, self._network = scenario, self.network_type(scenario, self._databases)
+        self._scenario = scenario
+        self._network = self.network_type(scenario, self._databases)
         self._now = asyncio.get_running_loop().time
         for database in self._databases.values():
             database.clear()
@@ -80,7 +82,8 @@ class Simulation:
             database.epoch_s = self._rehearsal.epoch_s
 
     async def run(self, *, trace):
-        rehearsal, scenario = self._rehearsal, self._scenario
+        rehearsal = self._rehearsal
+        scenario = self._scenario
         evidences = [Evidence(f"{saga.name}-{n}", saga) for saga in scenario.sagas for n in range(saga.copies)]
         with suppress(CoordinatorFailedError):  # see below
             async with self._running() as host:
@@ -106,7 +109,8 @@ class Simulation:
         for incident in self._scenario.incidents:
             incidents.append(asyncio.create_task(self._inject(host, incident, evidences)))
             if incident.kind == "restore":
-                host.restore, host.loses_writes = incidents[-1], bool(incident.lost_s)
+                host.restore = incidents[-1]
+                host.loses_writes = bool(incident.lost_s)
         sagas = [asyncio.create_task(self._play(host, evidence)) for evidence in evidences]
         try:
             await asyncio.wait(sagas, timeout=BOUND_S)
@@ -157,7 +161,8 @@ class Simulation:
         await self._rehearsal.announce("right", 2, {"Upgraded": True, "Rolling": False})
         self._network.has_second_instance = True
         await asyncio.sleep(duration_s)
-        self._network.has_second_instance, self._databases["right"].upgraded = False, True
+        self._network.has_second_instance = False
+        self._databases["right"].upgraded = True
         await self._rehearsal.announce("right", 1, {"Upgraded": True})
         await self._rehearsal.withdraw("right", 2)
 

@@ -215,7 +215,8 @@ def required_options():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_generator_uses_every_public_option(used):
-    required, seen = required_options(), Counter()
+    required = required_options()
+    seen = Counter()
     for guard in services.FUNCTION_GUARDS:
         participants.service_of(participants.Database("left", now=None), guard, declares=True)
     Application(participants.Database("left", now=None))

@@ -8,7 +8,8 @@ from tests.support.generated.evidence import Abort, Evidence, Letter, Outcome, P
 from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import HANDLER, CallFault, Incident, Run, Saga, Scenario, Step
 
-A, B = Step("a"), Step("b")
+A = Step("a")
+B = Step("b")
 REJECTED = Step("b", behavior="reject")
 SILENT = Step("c", "wait_for", wait_s=1, answer="flag", continues=True, signal_s=None)
 LOSSY = (CallFault("late", count=8),)
@@ -20,9 +21,11 @@ TIMED_OUT = COMPENSATED._replace(failure_step="", failure_reason="TIMED_OUT")
 
 def rules(steps, summary, history, *, saga=None, incidents=(), **told):
     """`history` lists the rows in order: "+a" is an effect of step a, "-a" undoes it, and "?a" is only a request."""
-    rows, counts = [], {}
+    rows = []
+    counts = {}
     for time_s, word in enumerate(history.split()):
-        kind, name = {"+": "do", "-": "undo", "?": "seen"}[word[0]], word[1:]
+        kind = {"+": "do", "-": "undo", "?": "seen"}[word[0]]
+        name = word[1:]
         counts[word] = counts.get(word, 0) + 1
         rows.append(Row("left", "s", name, kind, f"s/{name}#{counts[word]}", "", time_s))
     spec = Saga("s", steps, **saga or {})
@@ -132,7 +135,8 @@ def test_lost_saga():
 
 @pytest.mark.parametrize(("best_effort", "expected"), [(True, ["healthy-rolled-back"]), (False, [])])
 def test_outage_excuses_a_timeout_unless_the_step_is_best_effort(best_effort, expected):
-    step, outage = Step("a", "read_only", retry="short", best_effort=best_effort), Incident("down", 0, 1, 150, "left")
+    step = Step("a", "read_only", retry="short", best_effort=best_effort)
+    outage = Incident("down", 0, 1, 150, "left")
     assert rules((step,), TIMED_OUT, "", saga={"timeout_s": 45}, incidents=(outage,)) == expected
 
 
@@ -156,7 +160,8 @@ def test_only_an_unproven_commit_of_a_plain_resume_has_unclaimed_steps(resume, u
 
 @pytest.mark.parametrize(("told", "expected"), [(True, []), (False, ["duplicated"])])
 def test_commit_excuses_a_duplicate_only_if_its_client_was_told(told, expected):
-    step, outcomes = Step("b", guard="none", faults=LOSSY), [Outcome("COMMITTED", 5, unproven=told)]
+    step = Step("b", guard="none", faults=LOSSY)
+    outcomes = [Outcome("COMMITTED", 5, unproven=told)]
     assert rules((step,), COMMITTED._replace(unproven=True), "+b +b", outcomes=outcomes) == expected
 
 
@@ -186,12 +191,14 @@ LETTER = Letter("a", "action", "REFUSED")
 
 def family_rules(saga, summaries, history, **told):
     """`summaries` has the end of "s" and each relative, by label. "b:+x" in `history` is a row of the child `s~b`."""
-    first, rows = Evidence("s", saga, finished=True, summary=summaries["s"], **told), []
+    first = Evidence("s", saga, finished=True, summary=summaries["s"], **told)
+    rows = []
     for label in summaries.keys() - {"s"}:
         first.relatives[label] = Evidence(f"s~{label}", saga.relative(label), finished=True, summary=summaries[label])
     for time_s, word in enumerate(history.split()):
         label, _, (sign, *name) = word.rpartition(":")
-        saga_id, step = f"s~{label}" if label else "s", "".join(name)
+        saga_id = f"s~{label}" if label else "s"
+        step = "".join(name)
         row = Row("left", saga_id, step, "undo" if sign == "-" else "do", f"{saga_id}/{step}#1", "", time_s)
         notice = row._replace(step=HANDLER, kind="notice", ticket=step, detail="s a ACTION REFUSED")
         rows += [notice, row._replace(step=HANDLER)] if sign == "!" else [row]
@@ -295,8 +302,11 @@ def test_exactly_one_request_starts_a_rerun(starts):
 
 PIVOT = Step("p", "pivot", behavior="reject")
 ABORTED = COMPENSATED._replace(failure_step="", failure_reason="ABORTED")
-REQUESTED_S, ACKNOWLEDGED_S = 10, 11
-BEFORE, AT_ONCE, AFTER = Abort(True, 8, 9), Abort(True, 10, 10.5), Abort(True, 12, 13)
+REQUESTED_S = 10
+ACKNOWLEDGED_S = 11
+BEFORE = Abort(True, 8, 9)
+AT_ONCE = Abort(True, 10, 10.5)
+AFTER = Abort(True, 12, 13)
 
 
 def refused(abort):

@@ -137,7 +137,8 @@ def test_retention_resumes_after_a_restore():
 @pytest.mark.slow
 def test_compensation_gets_the_lost_response_from_a_declared_barrier(monkeypatch):
     """S4: few seeds lose the only reply of a step that has a declared compensation and no lookup."""
-    found, completed = [], declared_barriers.completed
+    found = []
+    completed = declared_barriers.completed
     monkeypatch.setattr(declared_barriers, "completed", lambda *given: found.append(given) or completed(*given))
     steps = [Step("a", guard=guard, retry="one_attempt", faults=RESET) for guard in ("barrier", "provider")]
     sagas = tuple(Saga(step.guard, (step,)) for step in steps)

@@ -47,7 +47,9 @@ class History:
             operator=True,
             **{name: rng.random() < 0.3 for name in ("lookup", "window", "park", "follow_up", "terminate", "settle")},
         )
-        self._has_one_participant, self._now, self._moods = rng.random() < 0.5, 0, {}
+        self._has_one_participant = rng.random() < 0.5
+        self._now = 0
+        self._moods = {}
         self.saga = new_saga(plan_of(self._scenario))
         if seed % 3 == 0 and not has_children:
             session = ClientSession(token="t", idle_timeout_us=50 * TICK_US, active_time=0, node=inputs.NOW.node)
@@ -80,9 +82,11 @@ class History:
         return decision.with_announced(bound) if bound else decision
 
     def _cause(self):
-        rng, saga = self._rng, self.saga
+        rng = self._rng
+        saga = self.saga
         self._now += rng.choice([0, 1, TICK_US // 10, TICK_US // 2])
-        at, roll = inputs.moment(self._now, rng.random()), rng.random()
+        at = inputs.moment(self._now, rng.random())
+        roll = rng.random()
         calls = [each for each in saga.intents if each.in_flight and each.method]
         if roll < 0.015:
             self.saga = accept_abort(saga, abort_failure("", at.now)) or saga
@@ -118,7 +122,8 @@ class History:
         return REFUSED_SEALED if is_last and self._rng.random() < 0.7 else self._rng.choice(answers)
 
     def _request(self):
-        rng, saga = self._rng, self.saga
+        rng = self._rng
+        saga = self.saga
         effects = [each.step for each in saga.intents if each.by_client and (each.in_flight or rng.random() < 0.02)]
         if effects and rng.random() < 0.5:
             outcome = rng.choice([*[Outcome.SUCCEEDED] * 12, Outcome.REJECTED, Outcome.UNKNOWN])
@@ -129,7 +134,8 @@ class History:
         if rng.random() < 0.3:
             plan = with_fields(plan, compensation=with_fields(plan.compensation, method="bank.Bank/Undo"))
         if rng.random() < 0.05:
-            role, plan = StepRole.ON_COMPENSATED, step(plan.name, StepKind.RETRIABLE)
+            role = StepRole.ON_COMPENSATED
+            plan = step(plan.name, StepKind.RETRIABLE)
         name = rng.choice(effects) if effects and rng.random() < 0.1 else f"s{len(saga.plan.added)}"
         timeout_us = rng.choice([3, 10, 30]) * TICK_US
         added = AddedStep(name=name, role=role, template=saga_of(plan).plan, effect_timeout_us=timeout_us)

@@ -20,12 +20,11 @@ pytestmark = pytest.mark.model
 def test_busy_is_reported_promptly_after_few_reads():
     async def main():
         world = World(0, fencing=True)
-        world.faulty, simulation = False, Simulation(world)
+        world.faulty = False
+        simulation = Simulation(world)
         owner, other = simulation.nodes = [Node(world, "owner"), Node(world, "other")]
-        start, step = (
-            StartRequest(saga_id="s", definition=Workload().header, input=b""),
-            AddStep(1, Workload().calls[0]),
-        )
+        start = StartRequest(saga_id="s", definition=Workload().header, input=b"")
+        step = AddStep(1, Workload().calls[0])
         try:
             await eventually(lambda: owner.serving and other.serving, what="both nodes serve")
             await owner.spawn(owner.engine.clients.open(start, token="t", idle_timeout_us=IDLE_TIMEOUT_US))

@@ -33,13 +33,17 @@ class Run:
     """Decides and encodes events as a driver does. `answer` gives the reply to each call."""
 
     def __init__(self, saga, answer):
-        self.saga, self._answer, self._calls, self._now_s = saga, answer, [], 0.0
+        self.saga = saga
+        self._answer = answer
+        self._calls = []
+        self._now_s = 0.0
         self.waiting = {}
 
     def apply(self, cause):
         before = self.saga
         decision = decide_command(before, cause) if isinstance(cause, Command) else decide(before, cause)
-        records, self.saga = decision.records, decision.saga
+        records = decision.records
+        self.saga = decision.saga
         write = Write(saga=self.saga, seen_version=1, intents=records.intents, dead_letters=records.dead_letters)
         write_rows(write, "node:1", str)
         pending_keys(self.saga, Directory(), False)

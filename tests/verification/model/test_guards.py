@@ -54,7 +54,8 @@ from tests.verification.model.explore.shapes import Scenario
 
 pytestmark = pytest.mark.model
 
-KEY, NONE = Guarantee.KEY, Guarantee.NONE
+KEY = Guarantee.KEY
+NONE = Guarantee.NONE
 
 
 @pytest.fixture(autouse=True)
@@ -259,7 +260,8 @@ def _keep_the_attempt(_, call, __):
 
 
 def _retry_queued_calls_too(draft, retry=forward.retry_due_calls):
-    at, draft.at = draft.at, structs.replace(draft.at, queued={})
+    at = draft.at
+    draft.at = structs.replace(draft.at, queued={})
     retry(draft)
     draft.at = at
 

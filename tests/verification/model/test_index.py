@@ -26,8 +26,10 @@ def loaded(saga):
 
 
 def contents(saga):
-    view, intents = SagaView(saga), saga.intents
-    index, letters = view.index, view.dead_letters
+    view = SagaView(saga)
+    intents = saga.intents
+    index = view.index
+    letters = view.dead_letters
     found = {
         "steps": (index.created, index.done, index.settled, index.idle),
         "items": {name: replace(items, silent=sorted(items.silent)) for name, items in index.items.items()},
@@ -44,10 +46,12 @@ def contents(saga):
 
 def check_history(seed, **options):
     history = History(seed, **options)
-    before, expected = history.saga, contents(history.saga)
+    before = history.saga
+    expected = contents(history.saga)
     for cause, _ in history:
         assert contents(before) == expected, f"seed {seed}: {cause} changed an earlier version"
-        before, expected = history.saga, contents(loaded(history.saga))
+        before = history.saga
+        expected = contents(loaded(history.saga))
         assert contents(before) == expected, f"seed {seed}: after {cause}"
         assert list(before.pending) == [each for each in before.intents if each.state == "PENDING"]
         assert before.attention_required == any(each.closed_time is None for each in before.dead_letters)
@@ -83,7 +87,8 @@ def test_index_of_a_parent_equals_a_rebuilt_one_after_every_transition(seeds):
 @pytest.mark.parametrize("has_children", [False, True])
 def test_due_time_is_the_same_once_new_calls_are_indexed(has_children, monkeypatch):
     """L1: `_due_time` computes a new call's deadline itself, and must agree with the index."""
-    due_time, compared = decide._due_time, []
+    due_time = decide._due_time
+    compared = []
 
     def checked(draft):
         _, new_calls = draft.timers_and_new_calls()

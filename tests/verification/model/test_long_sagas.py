@@ -73,7 +73,8 @@ class History:
             self.truths[event.step] = after_answer(self.truths[event.step], event.direction, event.answer)
         for step, direction in move.abandoned:
             self.truths[step] = after_answer(self.truths[step], direction, UNKNOWN)
-        self.saga, self.now = move.saga, event.at.now
+        self.saga = move.saga
+        self.now = event.at.now
         assert not violations(move, is_command=False), event
         assert not list(unsupported_claims(self.saga, list(self.truths.values()))), event
 

@@ -35,7 +35,10 @@ class Backend:
     """Receives the spans of one saga, and records its outcomes as `amends.saga.ended` counts them."""
 
     def __init__(self, saga, *, ratio=1.0):
-        self.saga, self.spans, self.outcomes, self._ratio = saga, [], [], ratio
+        self.saga = saga
+        self.spans = []
+        self.outcomes = []
+        self._ratio = ratio
         self._clock = itertools.count(0.001, 0.001)
 
     def traces(self):
@@ -48,7 +51,8 @@ class Backend:
         return at(next(self._clock))
 
     def write(self, decision):
-        before, self.saga = self.saga, decision.saga
+        before = self.saga
+        self.saga = decision.saga
         self.traces().saga_written(before, decision)
         if self.saga.state is not before.state and self.saga.state in EXPORTED_STATES:
             self.outcomes.append(self.saga.state)
@@ -111,7 +115,8 @@ def test_random_histories_export_each_span_once_and_one_span_per_outcome(first, 
     for seed in range(first, first + 6):
         monkeypatch.setattr(tracing, "FIRST_ATTEMPTS_KEPT", 5 if seed % 5 < 2 else 0)  # few calls have six attempts
         history = TickingHistory(seed, has_children=seed % 4 == 1)
-        sampled, unsampled = Backend(history.saga), Backend(history.saga, ratio=0.0)
+        sampled = Backend(history.saga)
+        unsampled = Backend(history.saga, ratio=0.0)
         for _, decision in history:
             if not isinstance(decision, CommandRefusedError) and decision.changed:
                 sampled.write(decision)

@@ -39,7 +39,8 @@ class Books:
     """Entries by idempotency key. A cancelled key stays cancelled."""
 
     def __init__(self):
-        self.live, self.cancelled = set(), set()
+        self.live = set()
+        self.cancelled = set()
 
     def add(self, key):
         if key not in self.cancelled:
@@ -356,7 +357,8 @@ async def void(charge: Charge) -> None:
 class AsyncHttp(SyncHttp):
     """A compensatable step, a pivot, a retriable step and an `on_compensated` step."""
 
-    client, has_apologised = httpx.AsyncClient, False
+    client = httpx.AsyncClient
+    has_apologised = False
     saga = Saga("sale", input=Order)
     saga.step("pay", pay(saga.input))
     saga.pivot("ship", ship(saga.input))

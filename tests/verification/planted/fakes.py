@@ -116,7 +116,8 @@ class PriceList:
         self.meanwhile = None
 
     def quote(self, seats: int) -> int:
-        meanwhile, self.meanwhile = self.meanwhile, None
+        meanwhile = self.meanwhile
+        self.meanwhile = None
         if meanwhile is not None:
             meanwhile()
         with self.outages.around("quote"):

@@ -74,12 +74,15 @@ def judge(name: str, seed: int, *, sample: bool = False) -> Verdict:
         results = (matrix.run(case, seed=seed) for matrix, case in _varied(matrices, sample=sample))
         is_right, summary, report = _find_bug(results) if name in BUGS else _find_false_alarm(results)
     except Exception:  # noqa: BLE001 - report it and judge the others
-        is_right, summary, report = False, "COULD NOT BE RUN", traceback.format_exc()
+        is_right = False
+        summary = "COULD NOT BE RUN"
+        report = traceback.format_exc()
     return Verdict(name, is_right, summary, report, time.process_time() - begin_s)
 
 
 def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
-    count, report = 0, ""
+    count = 0
+    report = ""
     for count, result in enumerate(results, 1):
         if any(map(_names_bug, (*result.findings, *result.warnings))):
             return True, f"found by case {count}, {result.case.name}", _report(result)
@@ -107,14 +110,16 @@ def _report(result: Result) -> str:
 
 def _varied(matrices: Sequence[FaultMatrix], *, sample: bool) -> list[tuple[FaultMatrix, FaultCase]]:
     """Run each path first, then let families of faults such as "reply" take turns. A bug stops at its first failure."""
-    seen, ranked = Counter(), []
+    seen = Counter()
+    ranked = []
     for matrix in matrices:
         for case in matrix.sample() if sample else matrix.cases():
             family = matrix, case.fault.partition("-")[0]
             call = family, case.name.removesuffix(case.fault)
             seen.update((family, call))
             ranked.append(((seen[call], seen[family]), family, matrix, case))
-    turns, ordered = Counter(), []
+    turns = Counter()
+    ordered = []
     for _, family, matrix, case in sorted(ranked, key=itemgetter(0)):
         turns[family] += 1
         turn = 0 if case.fault == "no-fault" else turns[family]

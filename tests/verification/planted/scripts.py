@@ -115,8 +115,10 @@ def _in_another_thread(sale: Sale, world) -> int:
 
 class _Network(NoFault):
     def __init__(self, sale: Sale) -> None:
-        self._sale, self._lost = sale, Counter()
-        self.rehearsal, self.delayed = None, []
+        self._sale = sale
+        self._lost = Counter()
+        self.rehearsal = None
+        self.delayed = []
 
     async def call(self, site, send):
         call = f"{site.step}/{site.direction}"

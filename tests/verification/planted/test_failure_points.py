@@ -8,7 +8,8 @@ from tests.verification.planted.catalogue import BUGS
 from tests.verification.planted.error_paths import matrix_of
 from tests.verification.planted.program import REAL_FINDINGS
 
-TIMEOUT, BUSY = "GatewayTimeoutError", "GatewayBusyError"
+TIMEOUT = "GatewayTimeoutError"
+BUSY = "GatewayBusyError"
 
 
 def point_cases(matrix):

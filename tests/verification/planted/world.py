@@ -29,7 +29,9 @@ class Receipt:
     reference: str
 
 
-ORDER, DECLINED, TOO_LARGE = Order(), Order(card="declined"), Order(seats=CAPACITY + 1)
+ORDER = Order()
+DECLINED = Order(card="declined")
+TOO_LARGE = Order(seats=CAPACITY + 1)
 
 
 class WrongData(AssertionError):

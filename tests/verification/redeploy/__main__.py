@@ -27,7 +27,8 @@ async def run_case(case, databases, slots):
         try:
             sagas, report = await asyncio.wait_for(deploy(case, folder, databases), CASE_BOUND_S)
         except (AssertionError, OSError) as error:
-            sagas, found = {}, {"wrong": [f"the deployment failed with {type(error).__name__}: {error}"]}
+            sagas = {}
+            found = {"wrong": [f"the deployment failed with {type(error).__name__}: {error}"]}
         else:
             found = judge(sagas, EDITS[case.edit], is_revert=case.way == "revert", report=report)
     for count, texts in found.items():
@@ -50,7 +51,8 @@ def main():
     options = parser.parse_args()
     if min(options.every, options.parallel) < 1:
         parser.error("N must be at least 1")
-    known, chosen = list(starmap(Case, product(EDITS, WAYS, MODES))), set()
+    known = list(starmap(Case, product(EDITS, WAYS, MODES)))
+    chosen = set()
     for pattern in options.patterns:
         matches = [case for case in known if fnmatch(case.edit, pattern) or fnmatch(str(case), pattern)]
         chosen.update(matches or parser.error(f"no case matches {pattern}"))

@@ -38,7 +38,10 @@ class Deployment:
     """Each of the `WAYS` is a method that returns the process which remains."""
 
     def __init__(self, case, folder, stack, target):
-        self._case, self._folder, self._stack, self._target = case, folder, stack, target
+        self._case = case
+        self._folder = folder
+        self._stack = stack
+        self._target = target
         self._environment = SETTINGS | {journal.FOLDER: str(folder), "AMENDS_SOCKET_DIR": str(folder)}
         self.report = Report([], set())
 

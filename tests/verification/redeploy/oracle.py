@@ -76,13 +76,16 @@ def harm(entries):
     last = {entry["event"]: entry for entry in entries}
     if "error" in last:
         return last["error"]["text"]
-    order, repeat = last["order"], last.get("refused_repeat")
+    order = last["order"]
+    repeat = last.get("refused_repeat")
     if repeat and not any(differences(order["values"], repeat["values"])):
         return f"a repeated start was refused: {repeat['text']}"
-    calls, state = list(order["calls"]), "COMMITTED"
+    calls = list(order["calls"])
+    state = "COMMITTED"
     if not order["granted"]:
         done = calls[: calls.index("charge")]
-        calls, state = [*done, "charge", *(f"undo_{name}" for name in reversed(done))], "COMPENSATED"
+        calls = [*done, "charge", *(f"undo_{name}" for name in reversed(done))]
+        state = "COMPENSATED"
     called = list(dict.fromkeys(entry["event"] for entry in entries if "key" in entry))
     end = last["end"]
     return "" if (called, end["state"]) == (calls, state) else f"is {end['state']} after {called}: {end['text']}"
@@ -90,7 +93,8 @@ def harm(entries):
 
 def wrong_values(entries, dropped):
     """Yield each value that differs from the one that was written, and each call under a second key."""
-    written, keys = defaultdict(dict), {}
+    written = defaultdict(dict)
+    keys = {}
     calls = entries[0]["calls"]
     for entry in entries:
         event = entry["event"]

@@ -7,7 +7,8 @@ import pytest
 from tests.verification.redeploy.edits import EDITS, Edit
 from tests.verification.redeploy.oracle import Report, judge
 
-YEN, EURO = {"currency": ("'JPY'", False)}, {"currency": ("'EUR'", True)}
+YEN = {"currency": ("'JPY'", False)}
+EURO = {"currency": ("'EUR'", True)}
 BREAKING = Edit({}, "currency", breaks=True)
 
 

@@ -47,7 +47,10 @@ class Commands:
     """Acts on one saga. A saga whose call is not sent for `patience_s` seconds counts as stuck."""
 
     def __init__(self, app, client, saga_id, patience_s):
-        self._app, self._client, self._id, self._patience_s = app, client, saga_id, patience_s
+        self._app = app
+        self._client = client
+        self._id = saga_id
+        self._patience_s = patience_s
         self._order = app.new_order(uses_defaults=".defaults" in saga_id)
         self._granted = ".declined" not in saga_id
         self._stage = saga_id.rpartition(".")[2]
@@ -99,7 +102,8 @@ class Commands:
         began_s = sent_s = time.monotonic()
         while True:
             await pause(1)  # Polling more often would cost more than the sagas.
-            saga, now_s = await self._client.get(self._id), time.monotonic()
+            saga = await self._client.get(self._id)
+            now_s = time.monotonic()
             pending = [each for each in saga.intents if each.state == Intent.STATE_PENDING]
             if not any(last.outcome == OUTCOME_NOT_SENT for each in pending for last in each.attempts[-2:]):
                 sent_s = now_s
@@ -119,7 +123,8 @@ async def replica(address, *, services):
 
 
 async def serve(mode, target):
-    app, stopping = import_module("app"), asyncio.Event()
+    app = import_module("app")
+    stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
 
     async def obey(reader, writer):

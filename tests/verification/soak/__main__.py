@@ -29,13 +29,15 @@ class ThrottledApi:
 
     def __init__(self) -> None:
         self.request_count = 0
-        self._tokens, self._filled_s = float(API_RATE), time.monotonic()
+        self._tokens = float(API_RATE)
+        self._filled_s = time.monotonic()
 
     async def respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             await reader.readuntil(b"\r\n\r\n")
             now_s = time.monotonic()
-            self._tokens, self._filled_s = min(API_RATE, self._tokens + (now_s - self._filled_s) * API_RATE), now_s
+            self._tokens = min(API_RATE, self._tokens + (now_s - self._filled_s) * API_RATE)
+            self._filled_s = now_s
             status = HTTPStatus.OK if self._tokens >= 1 else HTTPStatus.TOO_MANY_REQUESTS
             self._tokens -= status is HTTPStatus.OK
             self.request_count += 1
@@ -44,13 +46,16 @@ class ThrottledApi:
 
 async def run_processes(data: Path, arguments: list[str]) -> None:
     """Run the mode after which `data` is named. Print its API requests and each process's peak memory."""
-    api, pids, peaks = ThrottledApi(), {}, Counter()
+    api = ThrottledApi()
+    pids = {}
+    peaks = Counter()
     async with await asyncio.start_server(api.respond, "127.0.0.1", 0) as server, AsyncExitStack() as stack:
         port = server.sockets[0].getsockname()[1]
         environment = {**os.environ, "SOAK_RUNS": str(data / "runs.txt"), "SOAK_API_PORT": str(port)}
 
         async def start(name: str, module: str, *given: str) -> asyncio.subprocess.Process:
-            log, command = stack.enter_context((data / f"{name}.log").open("w")), f"{__package__}.{module}"
+            log = stack.enter_context((data / f"{name}.log").open("w"))
+            command = f"{__package__}.{module}"
             spawned = spawn_async(sys.executable, "-m", command, *given, env=environment, stderr=log)
             process = await stack.enter_async_context(spawned)
             pids[name] = process.pid
@@ -61,7 +66,8 @@ async def run_processes(data: Path, arguments: list[str]) -> None:
             coordinator = Process(["amends_coordinator"], settings, data / "coordinator.log")
             await coordinator.start()
             stack.push_async_callback(coordinator.stop)
-            pids["coordinator"], arguments = coordinator.pid, [*arguments, "--coordinator", coordinator.address]
+            pids["coordinator"] = coordinator.pid
+            arguments = [*arguments, "--coordinator", coordinator.address]
             await start("participant", "application", coordinator.address)
         load = await start("application", "load", str(data), *arguments)
         while load.returncode is None:

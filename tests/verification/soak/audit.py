@@ -19,7 +19,8 @@ def audit(outcomes: dict[str, tuple[str, str]], runs: str, log: str) -> tuple[Co
     counts = Counter(runs.splitlines())
     warnings = [line for line in log.splitlines() if re.search(r"(^WARNING:|\[warning *\]).*dead letter", line)]
     announced = set(re.findall(r"sale-\d+", "\n".join(warnings)))
-    figures, wrong = Counter(sagas=len(outcomes), repeated=counts.total() - len(counts)), []
+    figures = Counter(sagas=len(outcomes), repeated=counts.total() - len(counts))
+    wrong = []
     for name, (card, outcome) in outcomes.items():
         ran = {step for step in ("hold", "pay", "release") if counts[f"{name} {step}"]}
         figures["needless_rollbacks"] += card == "good" and (outcome == "Compensated" or "release" in ran)
@@ -54,7 +55,8 @@ def audit_backlog(
 
     `mails` is the ledger after a clean stop, so no call is in flight. Only the kill can have lost a reply.
     """
-    doubted, wrong = 0, []
+    doubted = 0
+    wrong = []
     for name in names:
         mail = mails.get(name, Mail("missing", parked=False, write_count=0))
         if mail.parked:

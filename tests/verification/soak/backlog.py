@@ -36,13 +36,15 @@ from tests.verification.soak.application import MAIL, Order
 from tests.verification.soak.audit import Mail, audit, audit_backlog, idle_writes, sent_mails
 from tests.verification.soak.load import BOUND_S, sell
 
-FULL, SHORT = (100_000, 30), (5_500, 15)
+FULL = (100_000, 30)
+SHORT = (5_500, 15)
 """The number of mails, and the seconds of each measurement.
 
 When a measurement ends, up to 13 unsent mails have moved to the head of the queue, with two writes each. That cost
 does not grow with time, so a measurement under 13 s would mistake it for a rate above the aim.
 """
-MAX_DOUBTED, MAX_IDLE_WRITES_PER_S = 2, 2
+MAX_DOUBTED = 2
+MAX_IDLE_WRITES_PER_S = 2
 PARALLEL_STARTS = 200
 SETTLING_MAILS = 15
 """A measurement begins after this many more mails, so that it excludes the writes of the starts and of the recovery."""
@@ -86,7 +88,9 @@ class Deployment:
 
     async def sell(self) -> float:
         """Run one sale and return its latency."""
-        order, outcome, began_s = Order(f"sale-{len(self.outcomes)}", 0, "good"), "Unfinished", time.monotonic()
+        order = Order(f"sale-{len(self.outcomes)}", 0, "good")
+        outcome = "Unfinished"
+        began_s = time.monotonic()
         with suppress(TimeoutError):
             outcome = await asyncio.wait_for(sell(self.client, "async", order, declared=True), BOUND_S)
         self.outcomes[order.name] = order.card, outcome
@@ -121,7 +125,8 @@ async def deploy(data: Path) -> AsyncIterator[Deployment]:
 async def measure(loaded: Deployment, control: Deployment, duration_s: float) -> float:
     """Time sales on both deployments in turn, so that noise affects both. Return the idle writes per second."""
     await loaded.drain_some()
-    before, began_s = loaded.mails(), time.monotonic()
+    before = loaded.mails()
+    began_s = time.monotonic()
     while time.monotonic() < began_s + duration_s:
         for deployment in (loaded, control):
             deployment.latencies_s.append(await deployment.sell())
@@ -152,7 +157,9 @@ async def main(data: Path, *, short: bool) -> int:
             wrong.append(f"handlers repeated {figures['repeated']} calls")
     if wrong:
         print(f"backlog: {len(wrong)} results are wrong; the logs are in {data}", *wrong[:5], sep="\n  ")
-    idle, beside_s, alone_s = (idle_before + idle_after) / 2, median(loaded.latencies_s), median(control.latencies_s)
+    idle = (idle_before + idle_after) / 2
+    beside_s = median(loaded.latencies_s)
+    alone_s = median(control.latencies_s)
     print(f"backlog: sent={len(loaded.sent())} idle writes: before_kill={idle_before:.1f}/s after={idle_after:.1f}/s")
     print(
         f"backlog: sales={len(loaded.latencies_s)} alone={alone_s * 1e3:.1f}ms beside={beside_s * 1e3:.1f}ms "

@@ -84,7 +84,8 @@ async def run(client: SagaClient, bursts: tuple[Burst, ...], mode: str) -> dict[
         start("sync", 0, "unknown")
     buggy = set(sales)
     for burst in bursts:
-        began_s, cards = time.monotonic(), ["good" if n % DECLINED_EVERY else "declined" for n in range(burst.size)]
+        began_s = time.monotonic()
+        cards = ["good" if n % DECLINED_EVERY else "declined" for n in range(burst.size)]
         await asyncio.wait([start(burst.kind, burst.work_s, card) for card in cards], timeout=burst.ideal_s + BOUND_S)
         took_s = time.monotonic() - began_s
         print(

@@ -27,7 +27,8 @@ from amends.v1.saga_pb2 import Saga as SagaMessage
 from benchmarks.testbed import Testbed, has_postgres
 from tests.support.waiting import eventually
 
-FULL, SHORT = (30, 10_000), (4, 500)
+FULL = (30, 10_000)
+SHORT = (4, 500)
 """The number of rounds, and the sagas in each."""
 MAX_BLOCKS_PER_SAGA = 0.1
 """A node that keeps anything for each saga gains at least one block for it."""
@@ -133,7 +134,8 @@ class Mix:
         """Run `count` sagas, including children, and return how many ended wrongly."""
         once = [self.repair, self.drive, self.drive_back, self.family, self.signal]
         kinds: list[Callable[[str], Awaitable[bool]]] = [*once, *[self.roll_back] * 2, *[self.commit] * 12]
-        cycle, wrong = len(kinds) + 1, []  # The last place in a cycle is the child's.
+        cycle = len(kinds) + 1
+        wrong = []  # The last place in a cycle is the child's.
         numbers = (number for number in range(first, first + count) if number % cycle < len(kinds))
 
         async def run_each() -> None:
@@ -157,7 +159,8 @@ async def discarding_backend() -> AsyncIterator[str]:
     async def export(request: bytes, context: object) -> bytes:
         return b""
 
-    server, methods = grpc.aio.server(), {"Export": grpc.unary_unary_rpc_method_handler(export)}
+    server = grpc.aio.server()
+    methods = {"Export": grpc.unary_unary_rpc_method_handler(export)}
     for service in ("trace.v1.TraceService", "metrics.v1.MetricsService"):
         handler = grpc.method_handlers_generic_handler(f"opentelemetry.proto.collector.{service}", methods)
         server.add_generic_rpc_handlers([handler])
@@ -189,20 +192,25 @@ async def main(data: Path, *, short: bool) -> int:
     round_count, size = SHORT if short else FULL
     shutil.rmtree(data, ignore_errors=True)
     await asyncio.to_thread(data.mkdir, parents=True)
-    file, blocks, types, wrong = data / "counts.json", [], Counter(), 0
+    file = data / "counts.json"
+    blocks = []
+    types = Counter()
+    wrong = 0
     async with AsyncExitStack() as stack:
         testbed = Testbed(stack, data, launcher=[f"{__package__}.probe", str(file)])
         url = testbed.database() if has_postgres() else f"sqlite:///{data}/ledger.db"
         backend = await stack.enter_async_context(discarding_backend())
         node = await testbed.node(LEDGER_URL=url, OTLP_ENDPOINT=backend, **SETTINGS)
-        pid, address = node.process.pid, node.process.address
+        pid = node.process.pid
+        address = node.process.address
         server = ParticipantServer("worker", coordinator=address)
         server.add(worker)
         await stack.enter_async_context(server)
         mix = Mix(node.clients[0], OperatorServiceStub(await stack.enter_async_context(open_channel(address))))
         for first in range(0, round_count * size, size):
             work = asyncio.create_task(mix.run(first, size))
-            rss, counts = await lowest_rss(pid, work), await object_counts(pid, file)
+            rss = await lowest_rss(pid, work)
+            counts = await object_counts(pid, file)
             wrong += work.result()
             blocks.append(counts["blocks"])
             types, earlier = Counter(counts["types"]), types

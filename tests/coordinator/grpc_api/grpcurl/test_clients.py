@@ -28,7 +28,8 @@ async def start_odd_sagas(coordinator: InProcessCoordinator, payloads: dict[str,
     await coordinator.sagas.RegisterSagaDefinition(request)
     for name, payload in payloads.items():
         start = saga_service_pb2.StartSagaRequest(saga_id=name, definition_name="odd")
-        start.input.type_url, start.input.value = "type.googleapis.com/odd.v1.Odd", payload
+        start.input.type_url = "type.googleapis.com/odd.v1.Odd"
+        start.input.value = payload
         await coordinator.sagas.StartSaga(start)
 
 

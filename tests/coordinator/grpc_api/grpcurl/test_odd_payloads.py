@@ -50,7 +50,8 @@ def test_json_compatible_payload_is_unchanged(name: str, definition: CompiledDef
 def test_json_incompatible_payload_is_shown_as_bytes(name: str, definition: CompiledDefinition) -> None:
     """Covers L2."""
     payload = odd(AS_BYTES[name])
-    shown, raw = shown_with(payload, definition).input, BytesValue()
+    shown = shown_with(payload, definition).input
+    raw = BytesValue()
     assert shown.type_url == "type.googleapis.com/odd.v1.Odd/google.protobuf.BytesValue"
     assert shown.Unpack(raw)
     assert raw.value == payload

@@ -134,10 +134,12 @@ async def test_unstorable_text_is_cleaned(ledger: Ledger) -> None:
 @pytest.mark.parametrize(("limit", "scan_limit"), [(9, 100), (1, 100), (9, 2), (1, 3), (2, 1)])
 async def test_audit_log_can_leave_out_routine_aborts(ledger: Ledger, monkeypatch, limit, scan_limit) -> None:
     monkeypatch.setattr(dead_letters, "AUDIT_SCAN_LIMIT", scan_limit)
-    driver, parent = {"details": '{"driver": 1}'}, {"actor": "saga:order-1"}
+    driver = {"details": '{"driver": 1}'}
+    parent = {"actor": "saga:order-1"}
     for number, changes in enumerate(({}, driver, parent, driver, {}, {"actor": "sagan"}, parent, driver)):
         await ledger.put_audit(dataclasses.replace(entry("", number), saga_id=None, verb="AbortSaga", **changes))
-    found, before = [], None
+    found = []
+    before = None
     while True:
         page = await ledger.list_audit_entries(None, limit=limit, before=before, with_routine=False)
         found += [each.id for each in page.entries]
@@ -211,7 +213,8 @@ async def test_incarnations_are_listed(storage: LedgerStorage) -> None:
 )
 async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, state, response, aborted, accepted):
     """S11."""
-    seen, row = replace(saga("order-1"), intents=NO_INTENTS), parked("order-1").intents[0]
+    seen = replace(saga("order-1"), intents=NO_INTENTS)
+    row = parked("order-1").intents[0]
     await ledger.start(new(seen))
     rows = () if state is None else (replace(row, state=state, response=response),)
     newer = replace(seen, intents=IndexedIntents.of(rows), unproven=True, abort_requested=aborted)

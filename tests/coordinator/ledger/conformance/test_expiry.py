@@ -29,7 +29,8 @@ async def store(ledger, saga_id, *, parent=None, time=1, **changes):
 async def pages(ledger, limit=100):
     """Purge everything that has ended, and return the ids of each page of one pass."""
     await ledger.purge(ended_before=after(1_000), limit=100)
-    found, position = [], 0
+    found = []
+    position = 0
     while page := await ledger.find_expired(written_before=CUTOFF, after=position, limit=limit):
         found.append(page.ids)
         position = page.last_time

@@ -50,7 +50,8 @@ async def fill(ledger):
 
 
 async def listed(ledger, wanted, limit=3):
-    found, before = [], None
+    found = []
+    before = None
     while True:
         page = await ledger.list_sagas(wanted, limit=limit, before=before)
         assert len(page.sagas) <= limit

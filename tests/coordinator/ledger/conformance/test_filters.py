@@ -201,7 +201,8 @@ async def disagreements(ledger: Ledger, combined: Sequence[tuple[str, str]], *, 
     sagas = await fill(ledger)
     wrong: list[str] = []
     for (name, (alone, test)), (state, time) in product(ALONE.items(), combined):
-        states, created = STATES[state], TIMES[time]
+        states = STATES[state]
+        created = TIMES[time]
         found = await listed(ledger, dataclasses.replace(alone, states=states, created=created), limit=limit)
         expected = [
             each.id

@@ -17,7 +17,8 @@ from tests.support.ledger.storage import opened
 pytestmark = [pytest.mark.conformance, pytest.mark.slow]
 
 LATER = after(10**9)
-HOLD, QUOTA = HoldKey(HoldScope.EVERYTHING).queue, from_column("shop")
+HOLD = HoldKey(HoldScope.EVERYTHING).queue
+QUOTA = from_column("shop")
 
 
 def unloaded(saga_id, due_time=LATER, **changes):

@@ -34,7 +34,8 @@ async def test_pages_are_newest_first_and_handle_ties(ledger: Ledger) -> None:
     while pages == 0 or before is not None:
         page = await ledger.list_sagas(ALL, limit=4, before=before)
         found += [each.saga.id for each in page.sagas]
-        before, pages = page.next, pages + 1
+        before = page.next
+        pages = pages + 1
     assert pages == 3
     assert found == [f"order-{number:02d}" for number in (10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0)]
 
@@ -61,7 +62,8 @@ async def test_state_filter_agrees_with_counts(ledger: Ledger) -> None:
 
 
 async def test_listed_saga_omits_only_intents(ledger: Ledger) -> None:
-    value, everything = saga("order-1"), full("order-1")
+    value = saga("order-1")
+    everything = full("order-1")
     begun = replace(
         value,
         labels=everything.labels,

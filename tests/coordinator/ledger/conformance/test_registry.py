@@ -151,7 +151,8 @@ async def test_default_version_of_an_operator_stays(ledger: Ledger) -> None:
     def registrant(owner, number, **options):
         return Registrant(owner=owner, audit=replace(entry("", number), saga_id=None), **options)
 
-    second, third = replace(DEFINITION, version="2"), replace(DEFINITION, version="3")
+    second = replace(DEFINITION, version="2")
+    third = replace(DEFINITION, version="3")
     assert await ledger.default_version("missing") is None
     await ledger.put_definition(second, registrant=registrant("web", 1, may_replace=False))
     assert await ledger.default_version("order") == (DEFINITION.version, "")

@@ -76,14 +76,16 @@ async def test_command_commit_response_is_lost(database: str, request: pytest.Fi
 
 async def test_dead_letter_is_reported_once(tmp_path: Path) -> None:
     """L2: a lost commit response does not change the count."""
-    fault, reported = Fault(), list[tuple[DeadLetterReason, int]]()
+    fault = Fault()
+    reported = list[tuple[DeadLetterReason, int]]()
     path = make_file(tmp_path)
     ledger = SqlLedger(
         dialect(path, factory=faulty(fault)), letters_opened=lambda reason, count: reported.append((reason, count))
     )
     await ledger.open(NODE, plans=plan_of)
     await ledger.put_definition(DEFINITION)
-    failed, unreadable = DeadLetterReason.DRIVER_FAILED, DeadLetterReason.UNREADABLE
+    failed = DeadLetterReason.DRIVER_FAILED
+    unreadable = DeadLetterReason.UNREADABLE
     await ledger.start(new(saga("order-1")))
     fault.after = 1
     opened = await ledger.put_dead_letter(SAGA, reason=failed, last_error="boom", now=after(3))

@@ -13,7 +13,8 @@ pytestmark = pytest.mark.unit
 
 def test_decision_that_expires_during_a_removal_is_not_lost():
     """L1: its caller would never get a response."""
-    queue, clock = DecisionQueue(), itertools.count()
+    queue = DecisionQueue()
+    clock = itertools.count()
     decisions = [QueuedWrite(None, time_s, new(saga(f"s-{time_s}")), f"s-{time_s}", 1, "", 0) for time_s in (0, 2, 99)]
     for decision in decisions:
         queue.add(decision)

@@ -24,13 +24,15 @@ from tests.support.scenarios.sagas import steps
 
 pytestmark = pytest.mark.security
 
-OLD, NEW = f"old {'A' * 43}=", f"new {'Q' * 43}="
+OLD = f"old {'A' * 43}="
+NEW = f"new {'Q' * 43}="
 CANARY = "canary-4111"
 
 
 class Store:
     def __init__(self, url, folder):
-        self.url, self.key_file = url, folder / "keys"
+        self.url = url
+        self.key_file = folder / "keys"
         self.engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=NullPool)
 
     async def open(self, node, *keys):

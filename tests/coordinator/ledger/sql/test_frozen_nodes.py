@@ -48,7 +48,8 @@ async def test_node_that_froze_within_a_statement_is_fenced(postgres_ledger, ope
 
     monkeypatch.setattr(membership, "heartbeat", heartbeat)
     async with PostgresProxy.running(postgres_ledger) as proxy:
-        frozen, peer = await open_node(proxy.url, NODE), await open_node(postgres_ledger, "peer")
+        frozen = await open_node(proxy.url, NODE)
+        peer = await open_node(postgres_ledger, "peer")
         suspect = (await peer.cluster()).members[0]
         proxy.freeze_at(b"'freeze'", withheld_bytes=withheld_bytes)
         writing = asyncio.create_task(frozen.heartbeat(after(1)))

@@ -75,7 +75,8 @@ async def test_batch_size_is_bounded(ledger: SqlLedger) -> None:
 
 async def test_late_decisions_join_the_open_batch(tmp_path: Path) -> None:
     """L2: only a second decision for the same saga waits for the next batch."""
-    begun, may_go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    may_go_on = threading.Event()
 
     class Slow(sqlite3.Connection):
         is_armed = False

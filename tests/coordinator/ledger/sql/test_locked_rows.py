@@ -28,7 +28,8 @@ LOCKS: dict[str, LiteralString] = {
 async def decide_for(ledger: SqlLedger, numbers: range) -> None:
 
     async def drive(number: int) -> None:
-        value, version = saga(f"order-{number}"), 1
+        value = saga(f"order-{number}")
+        version = 1
         for step in ("authorize", "ship"):
             value = advanced(value, step, time=after(version))
             version = await ledger.append(write(value, version))

@@ -58,7 +58,8 @@ async def test_releasing_a_fenced_node_takes_eight_round_trips(postgres_ledger, 
     dead, _ = await open_server(postgres_ledger)
     await dead.start(new(saga("interrupted")))
     await dead.abandon()
-    survivor, connections = SqlLedger(dialect := FaultyDialect(postgres_ledger)), []
+    survivor = SqlLedger(dialect := FaultyDialect(postgres_ledger))
+    connections = []
     await survivor.open("survivor", plans=plan_of)
     dialect.committed = lambda connection: connections.append(connection.connection.driver_connection)
     assert await survivor.fence((await survivor.cluster()).members[0])
@@ -78,7 +79,8 @@ async def test_a_quiet_node_keeps_its_plans_for_longer(postgres_ledger, monkeypa
     monkeypatch.setattr(postgresql, "REPLAN_INTERVAL_S", 0)
     monkeypatch.setattr(postgresql, "REPLAN_WRITE_COUNT", 3)
     monkeypatch.setattr(postgresql, "QUIET_REPLAN_INTERVAL_S", 3_600)
-    discarded, execute = [], pipeline.execute
+    discarded = []
+    execute = pipeline.execute
 
     def watched(connection, statements, prepared):
         discarded.append(pipeline.Statement("DISCARD PLANS") in statements)
@@ -162,7 +164,8 @@ def test_a_slice_of_labels_looks_each_saga_up(postgres_ledger: str) -> None:
 
 async def test_writer_prepares_statements_on_a_direct_connection(postgres_ledger: str) -> None:
     ledger, dialect = await open_server(postgres_ledger)
-    count, counts = "SELECT count(*) FROM pg_prepared_statements", []
+    count = "SELECT count(*) FROM pg_prepared_statements"
+    counts = []
     dialect.begun = lambda connection: counts.append(connection.exec_driver_sql(count).scalar_one())
     for number in range(8):
         await ledger.heartbeat(after(number))

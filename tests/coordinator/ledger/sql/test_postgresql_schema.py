@@ -45,7 +45,8 @@ def test_migrations_match_metadata(postgres_ledger: str, postgres_database: str)
     engine = create_engine(make_url(postgres_database).set(drivername="postgresql+psycopg"))
     schema.metadata.create_all(engine)
     engine.dispose()
-    made, migrated = shape(postgres_database), shape(postgres_ledger)
+    made = shape(postgres_database)
+    migrated = shape(postgres_ledger)
     assert made == migrated
     assert len(made[0]) > 60
 

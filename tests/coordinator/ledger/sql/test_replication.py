@@ -91,8 +91,10 @@ def saga_ids(server):
 
 async def test_planned_switchover(servers, route, open_node):
     """S11: a read-only server gets no write and answers no read, even if its commits wait for nobody."""
-    (primary, standby), (url, promote) = servers, route
-    writer, reader = await open_node(url), await open_node(url, "node-2")
+    primary, standby = servers
+    url, promote = route
+    writer = await open_node(url)
+    reader = await open_node(url, "node-2")
     await start(writer, "before")
     await load_on_every_connection(reader, "before")
     primary.configure("default_transaction_read_only", "on")
@@ -111,8 +113,10 @@ async def test_planned_switchover(servers, route, open_node):
 @pytest.mark.exhaustive
 async def test_promotion_beside_a_running_primary(servers, route, open_node):
     """S11: nothing marks the old primary, but it has no standby. Nodes leave it, even those that only read."""
-    (_, standby), (url, promote) = servers, route
-    writer, reader = await open_node(url), await open_node(url, "node-2")
+    _, standby = servers
+    url, promote = route
+    writer = await open_node(url)
+    reader = await open_node(url, "node-2")
     await start(writer, "before")
     for ledger in (writer, reader):
         await load_on_every_connection(ledger, "before")

@@ -108,7 +108,8 @@ async def test_caller_retry_after_lost_response(tmp_path: Path) -> None:
     value = saga("order-1")
     await ledger.start(new(value))
     decision = write(advanced(value, "authorize", time=after(1)), 1)
-    fault.after, fault.then_before = 1, 10**6
+    fault.after = 1
+    fault.then_before = 10**6
     with pytest.raises(LedgerUnavailableError):
         await ledger.append(decision)
     fault.before = 0

@@ -66,7 +66,8 @@ def bytecode(path, run_query):
 @pytest.mark.parametrize("left", [{}, {from_column("bank"): 0}])
 def test_claims_read_no_column_behind_the_input(tmp_path, left):
     """SQLite reads a whole input to reach a later column, so each claim would read the inputs of the whole backlog."""
-    path, room = make_file(tmp_path), ClaimQuota(each=5, left=left)
+    path = make_file(tmp_path)
+    room = ClaimQuota(each=5, left=left)
     claim = partial(tasks.claim, node_id=NODE, now=after(1), limit=5, held=frozenset(), room=room)
     program = [row[1:4] for row in bytecode(path, claim)]
     [(page,)] = query(path, "SELECT rootpage FROM sqlite_master WHERE name = 'saga'")

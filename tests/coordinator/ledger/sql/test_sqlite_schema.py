@@ -211,7 +211,8 @@ def test_missing_directory_is_reported(tmp_path: Path) -> None:
 
 
 def test_audit_entries_survive_the_copy_of_their_table(tmp_path: Path) -> None:
-    path, config = tmp_path / "ledger.sqlite3", migrate.configuration()
+    path = tmp_path / "ledger.sqlite3"
+    config = migrate.configuration()
     engine = create_engine(f"sqlite:///{path}")
     with engine.begin() as connection:
         config.attributes["connection"] = connection

@@ -48,7 +48,8 @@ def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
         assert isinstance(driver, sqlite3.Connection)
         driver.execute("PRAGMA foreign_keys = OFF")
         driver.set_trace_callback(written.append)
-        many, value = sqlite.bulk_statements(engine.dialect), saga("order-1")
+        many = sqlite.bulk_statements(engine.dialect)
+        value = saga("order-1")
         kind, row = encode.start_rows(new(value), "", optional_text)[0]
         many.insert(kind).run(connection, [row])
         kind, row = encode.write_rows(write(value, 1), "", optional_text)[0]

@@ -177,7 +177,8 @@ async def test_crash_after_the_commit_does_not_rebuild_the_last_steps(chat):
 
 @with_chat
 async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
-    cashier, hooks["a"] = paying({"payee": "a"}, {"payee": "a"}), chat.kill
+    cashier = paying({"payee": "a"}, {"payee": "a"})
+    hooks["a"] = chat.kill
     cashier.before_tool_callback = lambda tool, args, tool_context: args.update(stamp=uuid4().hex)
     await chat.start(chat.sequence(cashier), True)
     assert await chat.resume() == COMMITTED
@@ -189,7 +190,8 @@ async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_cho
     async def book(name: str):
         await current_saga().call(f"book_{name}", work, Job(name))
 
-    helper, hooks["a"] = agent("helper", ("book", {"name": "a"}), ("book", {"name": "b"}), tool=book), chat.kill
+    helper = agent("helper", ("book", {"name": "a"}), ("book", {"name": "b"}), tool=book)
+    hooks["a"] = chat.kill
     await chat.start(chat.sequence(agent("boss", ("helper", {"request": "go"}), tool=AgentTool(helper))), True)
     for event in stored_session(chat._store).events:
         event.custom_metadata = None  # That release did not count the steps before the call.
@@ -201,7 +203,8 @@ async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_cho
 @pytest.mark.parametrize("second", ["tea", "cup"])
 @with_chat
 async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, chooser, second):
-    choices, hooks["tea"] = iter(["tea", second]), chat.kill
+    choices = iter(["tea", second])
+    hooks["tea"] = chat.kill
 
     async def buy(callback_context=None):
         await current_saga().call(f"buy_{(name := next(choices))}", work, Job(name))
@@ -243,7 +246,8 @@ async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
             await calls(next(choices))()
             yield Event(author=self.name, invocation_id=ctx.invocation_id)
 
-    choices, hooks["tea"] = iter(["tea", second]), chat.kill
+    choices = iter(["tea", second])
+    hooks["tea"] = chat.kill
     first = agent("first", before_model_callback=calls("before"), after_agent_callback=calls("after"))
     await chat.start(chat.sequence(first, Buyer(name="buyer")), True)
     status, reason = await chat.resume()

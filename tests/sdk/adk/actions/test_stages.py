@@ -239,7 +239,8 @@ async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, en
             yield LlmResponse(content=types.ModelContent("Dear"), **end)
 
     writer, sender = letter("writer", **{"mode": "single_turn"} if place == "single turn" else {})
-    writer.model, call = Cut(calls=[]), ("writer", {"request": "go"})
+    writer.model = Cut(calls=[])
+    call = ("writer", {"request": "go"})
     if place == "agent tool":
         writer = agent("boss", call, tool=AgentTool(writer))
     elif place == "single turn":

@@ -238,7 +238,9 @@ def group_ends(event):
 @pytest.mark.parametrize("layout", ["first", "last", "loop"])
 @with_chat
 async def test_pause_after_a_group_does_not_repeat_its_sagas(chat, layout, has_time):
-    sequence, asker, clock = chat.sequence(step("ship", lambda state: "x")), agent("asker", ("sign", {})), count()
+    sequence = chat.sequence(step("ship", lambda state: "x"))
+    asker = agent("asker", ("sign", {}))
+    clock = count()
     if layout == "loop":
         group = LoopAgent(name="group", sub_agents=[sequence], max_iterations=2)
     else:

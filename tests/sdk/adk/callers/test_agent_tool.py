@@ -188,7 +188,8 @@ async def test_stage_reads_what_the_calling_function_has_set(chat):
 
 @with_chat
 async def test_replay_starts_again_after_a_cancelled_run(chat):
-    errors, reserved = [ConnectionError()], asyncio.Event()
+    errors = [ConnectionError()]
+    reserved = asyncio.Event()
 
     async def flaky():
         await reserved.wait()

@@ -29,7 +29,8 @@ def workflow(code, **options):
 @pytest.mark.parametrize("pause", ["in the fallback", "after it"])
 @with_chat
 async def test_restarted_parent_gets_the_status_of_each_of_two_sequences(chat, pause):
-    primary, told = chat.sequence(reserve(), name="primary"), []
+    primary = chat.sequence(reserve(), name="primary")
+    told = []
     fallback = chat.sequence(*[charge()] * (pause == "in the fallback"), step("ship", lambda _: "y"), name="fallback")
     asker = agent("asker", *[("sign", {})] * (pause == "after it"))
 
@@ -51,7 +52,8 @@ async def test_restarted_parent_gets_the_status_of_each_of_two_sequences(chat, p
 @with_chat
 async def test_restarted_node_gets_the_results_of_the_sagas_that_adk_skips(chat, stop, has_ids, is_nested):
     sequence = chat.sequence(reserve(output_key="held"), *[charge()] * (stop == "pause"), step("ship", held))
-    child, told = Workflow(name="inner", edges=[("START", sequence)]) if is_nested else sequence, {}
+    child = Workflow(name="inner", edges=[("START", sequence)]) if is_nested else sequence
+    told = {}
     hooks.update({"z": chat.kill} if stop == "crash" else {})
 
     async def buy(ctx):
@@ -73,7 +75,8 @@ async def test_concurrent_callers_get_the_results_of_their_own_sagas(chat, calle
         await asyncio.sleep(1)
 
     sequence = chat.sequence(reserve(output_key="held"), agent("slow", before_agent_callback=wait))
-    sequence.after_agent_callback, told = wait, {}
+    sequence.after_agent_callback = wait
+    told = {}
 
     async def place(item: str, tool_context):
         tool_context.state["item"] = item
@@ -115,7 +118,8 @@ async def test_result_of_a_skipped_saga_does_not_reach_a_concurrent_one(chat):
 @pytest.mark.parametrize(("caller", "stop"), [("agent", "pause"), ("node", "pause"), ("node", "crash")])
 @with_chat
 async def test_restarted_code_gets_the_exception_of_a_rollback_again(chat, caller, stop):
-    sequence, told = chat.sequence(reserve(), *[charge()] * (stop == "pause"), reraise=True), {}
+    sequence = chat.sequence(reserve(), *[charge()] * (stop == "pause"), reraise=True)
+    told = {}
     hooks.update({"y": chat.kill} if stop == "crash" else {})
 
     class Buyer(BaseAgent):
@@ -196,7 +200,8 @@ async def test_instruction_has_the_values_of_its_own_saga(chat, caller, key):
 @pytest.mark.parametrize("resume", [True, "rerun"])
 @with_chat
 async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, resume):
-    sequence, asker = chat.sequence(step("ship"), resume=resume), agent("asker", ("sign", {}))
+    sequence = chat.sequence(step("ship"), resume=resume)
+    asker = agent("asker", ("sign", {}))
 
     def code(state):
         number = state.get("orders", 0) + 1
@@ -218,7 +223,8 @@ async def test_order_counter_is_no_position_if_a_later_agent_has_paused(chat, re
 )
 @with_chat
 async def test_open_saga_has_no_plain_commit_for_another_value(chat, resume, items, status):
-    sequence, runs = order(chat, resume=resume), count()
+    sequence = order(chat, resume=resume)
+    runs = count()
     outcome = await finish(chat, custom(lambda state: [{"item": items[next(runs)]}, sequence], sequence))
     assert outcome[0] == status
     assert (f"ship {items[0]}" in effects) == (status == "unproven")
@@ -243,7 +249,8 @@ async def test_loop_with_a_counter_and_equal_items_buys_each_once(chat, is_midwa
 
 @with_chat
 async def test_restarted_node_keeps_a_later_edit_of_an_output(chat):
-    sequence, asker = chat.sequence(agent("writer", says=["rough"], output_key="draft")), agent("asker", ("sign", {}))
+    sequence = chat.sequence(agent("writer", says=["rough"], output_key="draft"))
+    asker = agent("asker", ("sign", {}))
 
     def edit(ctx):
         ctx.state["draft"] = "final"
@@ -260,10 +267,13 @@ async def test_restarted_node_keeps_a_later_edit_of_an_output(chat):
 
 @with_chat
 async def test_caller_gets_no_result_from_another_session(chat):
-    own, foreign, told = chat.sequence(step("ship", lambda _: "x")), chat.sequence(reserve(), name="foreign"), []
+    own = chat.sequence(step("ship", lambda _: "x"))
+    foreign = chat.sequence(reserve(), name="foreign")
+    told = []
 
     async def serve_another_user():
-        runner, message = InMemoryRunner(foreign), types.UserContent("go")
+        runner = InMemoryRunner(foreign)
+        message = types.UserContent("go")
         session = await runner.session_service.create_session(
             app_name=runner.app_name, user_id="other", state={"item": "rejected"}
         )

@@ -73,7 +73,8 @@ def shipping(chat, loop, **options):
 @pytest.mark.parametrize("loop", [*KEEP_A_POSITION, by_database])
 @with_chat
 async def test_loop_that_asks_before_each_saga_continues_with_its_next_item(chat, loop):
-    sequence, askers = shipping(chat, loop), [agent(f"asker_{each}", ("sign", {})) for each in ITEMS]
+    sequence = shipping(chat, loop)
+    askers = [agent(f"asker_{each}", ("sign", {})) for each in ITEMS]
     await chat.seed({"queue": ITEMS})
     await finish(chat, custom(lambda state: loop(state, lambda number: [askers[number], sequence]), sequence, *askers))
     assert effects == [effect for each in SHIPPED for effect in ("sign", each)]
@@ -90,7 +91,8 @@ def crash_points():
 @pytest.mark.parametrize("loop", [*KEEP_A_POSITION, from_the_top, by_database])
 @with_chat
 async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, resume):
-    sequence, seen = shipping(chat, loop, resume=resume), count(1)
+    sequence = shipping(chat, loop, resume=resume)
+    seen = count(1)
     await chat.seed({"queue": ITEMS})
     root = custom(lambda state: loop(state, lambda _: [sequence]), sequence)
     try:
@@ -133,7 +135,8 @@ async def test_parent_whose_position_is_hidden_is_refused_another_item(chat, rea
 @with_chat
 async def test_changed_value_after_a_later_pause_needs_a_declaration_and_never_pays_twice(chat, change, resume):
     sequence = chat.sequence(saga_stage(work, request=lambda state: Job("ship", len(state["order"]))), resume=resume)
-    planner, asker = agent("planner", says=["x", "y"], output_key="order"), agent("asker", ("sign", {}))
+    planner = agent("planner", says=["x", "y"], output_key="order")
+    asker = agent("asker", ("sign", {}))
 
     def code(state):
         yield {"generated id": {"order": uuid4().hex}, "emptied cart": {}, "another plan": planner}[change]
@@ -151,7 +154,8 @@ async def test_changed_value_after_a_later_pause_needs_a_declaration_and_never_p
 
 @with_chat
 async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
-    sequence, asker = chat.sequence(step("ship")), agent("asker", ("sign", {}))
+    sequence = chat.sequence(step("ship"))
+    asker = agent("asker", ("sign", {}))
     clearer = agent("clearer", says=["none", "none"], output_key="item")
     await chat.seed({"item": "x"})
     status, _ = await finish(chat, custom(lambda state: [sequence, clearer, asker], sequence, clearer, asker))
@@ -162,7 +166,8 @@ async def test_later_agent_can_change_a_value_that_a_saga_has_used(chat):
 @pytest.mark.parametrize("has_read", [False, True])
 @with_chat
 async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(chat, has_read):
-    sequence, queue = chat.sequence(*[step("reserve")] * has_read, charge(), step("ship")), [*ITEMS]
+    sequence = chat.sequence(*[step("reserve")] * has_read, charge(), step("ship"))
+    queue = [*ITEMS]
     status, reason = await finish(chat, custom(lambda state: [{"item": queue.pop(0)}, sequence], sequence))
     assert status == "compensated"
     assert "another value" in reason
@@ -173,7 +178,8 @@ async def test_open_saga_does_not_commit_for_the_next_item_of_a_hidden_queue(cha
 @pytest.mark.parametrize("position", ["index", "countdown", "done list"])
 @with_chat
 async def test_loop_over_equal_items_is_refused_after_a_crash_between_sagas(chat, position, items, bought):
-    sequence, seen = chat.sequence(step("ship")), count(1)
+    sequence = chat.sequence(step("ship"))
+    seen = count(1)
     values = {"index": [0, 1, 2, 3], "countdown": [3, 2, 1, 0], "done list": [[*items[:each]] for each in range(4)]}
 
     def code(state):

@@ -175,7 +175,8 @@ async def test_stage_reads_a_plan_as_it_was_last_changed(chat, how):
             if "plan" in event.actions.state_delta:
                 event.actions.state_delta["plan"] = capped
 
-    agents, key = [planner('{"name": "raw"}', output_schema=Plan)], "capped" if how == "callback" else "plan"
+    agents = [planner('{"name": "raw"}', output_schema=Plan)]
+    key = "capped" if how == "callback" else "plan"
     agents[0].after_model_callback = lambda callback_context, **_: callback_context.state.update({"capped": capped})
     chat.plugins += [Cap("cap")] if how == "plugin" else []
     agents += [Sets(name="cap", values={"plan": capped})] if how == "in place" else []

@@ -20,7 +20,8 @@ from amends.adk._payloads.values import to_json
 from shop.payments.v1.payments_pb2 import AuthorizeRequest
 from tests.sdk.adk.chat import agent, effects, hooks, jobs, record, with_chat
 
-BIG, BINARY = 2**62 + 1, bytes([0, 251, 255, 254])
+BIG = 2**62 + 1
+BINARY = bytes([0, 251, 255, 254])
 received = []
 
 
@@ -145,7 +146,8 @@ async def test_invalid_value_is_named(chat, change, error):
 
 def test_schema_has_aliases_defaults_constraints_and_discriminators():
     schema = saga_tool(store_model, read_only=True)._get_declaration().parameters_json_schema
-    note, ways = schema["properties"]["giftNote"], schema["properties"]["waysToPay"]["items"]
+    note = schema["properties"]["giftNote"]
+    ways = schema["properties"]["waysToPay"]["items"]
     assert schema["required"] == ["dueDate", "totalAmount", "bigNumber", "waysToPay"]
     assert note["default"] == "default"
     assert note["description"] == "Printed on the card"

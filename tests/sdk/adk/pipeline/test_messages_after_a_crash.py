@@ -60,7 +60,8 @@ async def test_next_run_sends_the_message_once(chat, when, how):
 @with_chat
 async def test_message_that_could_be_sent_twice_is_reported_once(chat, how):
     await chat.start(order(chat, after_commit=[agent("mailer")]), kill=is_decision, state_delta={"item": "a"})
-    lost, retried = chat.state["saga_id"], chat.events[0].invocation_id if how == "retry" else None
+    lost = chat.state["saga_id"]
+    retried = chat.events[0].invocation_id if how == "retry" else None
     assert (await chat.send("go", invocation_id=retried))[0] == "committed"
     assert all(each in chat.state["saga_after_error"] for each in (lost, "after_commit", "mailer"))
     await chat.send("again")

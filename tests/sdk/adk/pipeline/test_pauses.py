@@ -23,7 +23,8 @@ from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, never, with_ch
 
 pytestmark = pytest.mark.slow
 
-RUNNING, COMMITTED = ("running", ""), ("committed", "")
+RUNNING = ("running", "")
+COMMITTED = ("committed", "")
 
 
 def confirm(name):
@@ -118,7 +119,8 @@ async def test_late_answer_does_not_start_a_node_that_has_rolled_back(chat):
 @pytest.mark.parametrize("reruns", [False, True])
 @with_chat
 async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):
-    done, asking = chat.sequence(agent("first", "a"), name="done"), chat.sequence(agent("asking", confirm("b")))
+    done = chat.sequence(agent("first", "a"), name="done")
+    asking = chat.sequence(agent("asking", confirm("b")))
     node = SequentialAgent(name="node", sub_agents=[done, asking], rerun_on_resume=reruns)
     outcome = await chat.start(Workflow(name="app", edges=[("START", node, mail)]), True)
     if reruns:
@@ -321,7 +323,8 @@ class Connection(BaseLlmConnection):
 async def test_live_agent_must_complete_its_task(chat, last, outcome):
     voice = agent("voice")
     voice.model = LiveModel(calls=[("work", {"name": "a"}), *last])
-    chat.root, chat.resumable = chat.sequence(voice, saga_stage(work, request=lambda state: Job("b"))), False
+    chat.root = chat.sequence(voice, saga_stage(work, request=lambda state: Job("b")))
+    chat.resumable = False
     events = chat.runner().run_live(user_id="u", session_id="s", live_request_queue=LiveRequestQueue())
     await chat.process.consume(events, chat.events.append)
     assert (chat.state["saga_status"], chat.state["saga_reason"]) == outcome

@@ -55,7 +55,8 @@ async def test_commit_runs_a_repeated_call_once_and_deferred_steps_last(chat):
 )
 @with_chat
 async def test_failure_compensates_newest_first_and_runs_no_more_models(chat, call, reason):
-    failing, later = agent("failing", "b", call, "never"), agent("later", "never")
+    failing = agent("failing", "b", call, "never")
+    later = agent("later", "never")
     root = chat.sequence(agent("first", "a"), failing, later, then=lambda state: [work(Job("never"))])
     status, found = await chat.start(root)
     assert status == "compensated"

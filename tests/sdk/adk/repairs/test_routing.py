@@ -29,7 +29,8 @@ async def test_chat_message_after_a_function_response_goes_to_the_router(chat, p
     await chat.start(router(desk), True, kill=kill)
     for _ in range({"killed": 0, "partly answered": 1}.get(before, 2)):
         await chat.answer(0, confirmed=before != "declined twice")
-    done, desk.model.texts = list(effects), ["You are welcome."]
+    done = list(effects)
+    desk.model.texts = ["You are welcome."]
     await chat.send("thanks")
     assert effects == done
     assert len(set(chat.values("saga_id"))) == 1
@@ -218,7 +219,8 @@ async def test_chat_router_in_a_workflow_continues_its_saga_after_a_crash(chat):
 
     desk = router(order := chat.sequence(stage("a"), agent("clerk", "b")))
     desk.mode = "chat"
-    chat.root, chat.resumable = desk, True
+    chat.root = desk
+    chat.resumable = True
     build = chat.runner
 
     def runner():

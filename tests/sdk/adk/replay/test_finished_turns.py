@@ -29,16 +29,19 @@ def after_tea(event):
 async def test_stage_in_the_node_of_a_tool_does_not_run_again_after_a_crash(chat, kind):
     stages = [buying("tea"), buying("cup")]
     if kind == "workflow":
-        helper, expected = Workflow(name="helper", edges=[("START", *stages)]), (COMMITTED, ["tea", "cup"])
+        helper = Workflow(name="helper", edges=[("START", *stages)])
+        expected = (COMMITTED, ["tea", "cup"])
     else:
-        helper, expected = SequentialAgent(name="helper", sub_agents=stages), ROLLED_BACK
+        helper = SequentialAgent(name="helper", sub_agents=stages)
+        expected = ROLLED_BACK
     await chat.start(in_workflow(chat.sequence(as_node(chat, helper))), True, kill=after_tea)
     assert (await chat.resume(), effects) == expected
 
 
 @with_chat
 async def test_stage_in_a_retried_node_does_not_run_again(chat):
-    agents, retry = [buying("tea"), agent("failing", ("crash", {}))], RetryConfig(max_attempts=2, initial_delay=0.1)
+    agents = [buying("tea"), agent("failing", ("crash", {}))]
+    retry = RetryConfig(max_attempts=2, initial_delay=0.1)
     helper = SequentialAgent(name="helper", sub_agents=agents, retry_config=retry)
     assert (await chat.start(in_workflow(chat.sequence(as_node(chat, helper)))), effects) == ROLLED_BACK
 
@@ -90,9 +93,11 @@ async def test_model_that_is_asked_again_after_its_answer_does_not_repeat_an_eff
 
 def buying_again(way):
     """Return a model that buys tea, its call, and the model that makes the call."""
-    tool, call = saga_tool(work, repeatable=True), ("work", {"name": "tea"})
+    tool = saga_tool(work, repeatable=True)
+    call = ("work", {"name": "tea"})
     if way == "agent_tool":
-        tool, call = AgentTool(buying("tea")), ("tea", {"request": "buy"})
+        tool = AgentTool(buying("tea"))
+        call = ("tea", {"request": "buy"})
     return agent("buyer", call, *[("sign", {})] * (way == "approval"), tool=tool), call
 
 
@@ -158,7 +163,8 @@ async def test_step_of_a_single_turn_agent_belongs_to_a_caller_outside_sub_agent
         buyer = agent(f"{item}_buyer", item, mode="single_turn")
         return agent(f"{item}_boss", (buyer.name, {"request": "buy"}), sub_agents=[buyer])
 
-    bosses, choices = {item: boss(item) for item in ("tea", "cup")}, iter(["tea", second])
+    bosses = {item: boss(item) for item in ("tea", "cup")}
+    choices = iter(["tea", second])
 
     async def code(state):
         yield bosses[next(choices)]

@@ -40,7 +40,8 @@ async def test_loop_after_the_commit_sends_each_message_once(chat, gives, midway
     root = chat.sequence(agent("only"), after_commit=[mailer], resume=resume)
     assert await finish(chat, root, crash) == COMMITTED
     assert effects == [*"abc"]
-    error, is_guess = chat.state.get("saga_after_error"), resume is True and not midway
+    error = chat.state.get("saga_after_error")
+    is_guess = resume is True and not midway
     assert 'resume="rerun"' in error if is_guess else error is None
     assert len(chat.questions) == (0 if crash else 3)
 

@@ -145,7 +145,8 @@ async def test_turn_that_runs_again_shows_its_first_results(chat):
 @pytest.mark.parametrize("resume", FORMS)
 @with_chat
 async def test_turn_that_runs_again_shows_its_tools_output_key(chat, resume):
-    current, child = [], buyer(output_key="bought")
+    current = []
+    child = buyer(output_key="bought")
     child.instruction = lambda context: f"Buy {current[-1]}."
 
     async def code(state):

@@ -35,7 +35,8 @@ async def test_loop_reads_the_output_of_each_skipped_turn(chat, resume, shows_it
             names.append(state["result"]["name"])
         yield {"names": names}
 
-    hooks["c"], child = chat.kill, saga_stage(work, request=lambda state: Job(current[-1]), output_key="result")
+    hooks["c"] = chat.kill
+    child = saga_stage(work, request=lambda state: Job(current[-1]), output_key="result")
     status, _ = await finish(chat, chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume=resume))
     assert status == AFTER_A_SKIP[resume][0]
     assert chat.state["names"] == [*"abc"]
@@ -89,8 +90,11 @@ async def test_skipped_planner_does_not_undo_a_correction(chat):
 @pytest.mark.parametrize("resume", FORMS)
 @with_chat
 async def test_restarted_code_that_shares_an_output_key_reads_the_same_values(chat, resume, how):
-    planner, asking, reviser = writer("planner", lambda: "first"), pause(), writer("reviser", lambda: "second")
-    children, seen = [planner, *[reviser] * ("revised" in how), asking], []
+    planner = writer("planner", lambda: "first")
+    asking = pause()
+    reviser = writer("reviser", lambda: "second")
+    children = [planner, *[reviser] * ("revised" in how), asking]
+    seen = []
     if "group" in how:
         children[-2:] = [SequentialAgent(name="group", sub_agents=children[-2:])]
 
@@ -146,7 +150,8 @@ async def test_reset_does_not_lose_the_output_of_an_unfinished_turn(chat):
 @pytest.mark.parametrize("how", ["corrected", "reset and corrected", "revised", "temporary"])
 @with_chat
 async def test_output_that_restarted_code_cannot_read_is_unproven(chat, caplog, how):
-    planner, reviser = writer("planner", lambda: "first"), writer("reviser", lambda: "second")
+    planner = writer("planner", lambda: "first")
+    reviser = writer("reviser", lambda: "second")
     key = planner.output_key = "temp:plan" if how == "temporary" else "plan"
 
     async def code(state):
@@ -192,7 +197,8 @@ async def test_skipped_turn_repeats_its_text_for_its_parent_only(chat, resume, o
 @pytest.mark.parametrize("place", ["text", "state"])
 @with_chat
 async def test_numbered_text_does_not_identify_an_item(chat, resume, place):
-    current, done = [], set()
+    current = []
+    done = set()
 
     async def code(state):
         for number, item in enumerate([each for each in "abcd" if each not in done], 1):
@@ -202,7 +208,8 @@ async def test_numbered_text_does_not_identify_an_item(chat, resume, place):
             done.add(item)
             await may_crash(item)
 
-    hooks["b"], buyer = chat.kill, Coded(name="buyer", code=code, sub_agents=[worker(current, "function")])
+    hooks["b"] = chat.kill
+    buyer = Coded(name="buyer", code=code, sub_agents=[worker(current, "function")])
     assert await finish(chat, chat.sequence(buyer, resume=resume)) == UNPROVEN
 
 
@@ -234,7 +241,8 @@ async def test_callback_that_changes_the_state_does_not_hide_an_interrupted_call
         options = {"tools": [saga_tool(work)], "before_agent_callback": count_starts}
         return LlmAgent(name=item, model=Reader(), instruction=f"Buy {item}.", **options)
 
-    hooks["a"], children = chat.kill, [buyer("a"), buyer("b")]
+    hooks["a"] = chat.kill
+    children = [buyer("a"), buyer("b")]
     if place != "sequence":
         children = [in_turn(*children) if place == "custom" else ParallelAgent(name="both", sub_agents=children)]
     assert await finish(chat, chat.sequence(*children)) == COMMITTED

@@ -80,7 +80,8 @@ def prompting(way, current):
 
 
 async def run_loop(chat, way, stop, child="model", *, resume=True, midway=True):
-    current, asks = [], stop == "pause"
+    current = []
+    asks = stop == "pause"
 
     async def delegate(state):
         yield "worker"

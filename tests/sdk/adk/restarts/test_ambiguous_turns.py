@@ -57,7 +57,8 @@ async def test_request_that_pops_a_queue_has_no_plain_commit(chat, resume, stop)
             yield "work"
             await may_crash(effects[-1])
 
-    hooks[stop], child = chat.kill, saga_stage(work, request=lambda state: Job(queue.pop(0)))
+    hooks[stop] = chat.kill
+    child = saga_stage(work, request=lambda state: Job(queue.pop(0)))
     await chat.start(chat.sequence(Coded(name="buyer", code=code, sub_agents=[child]), resume=resume), True)
     assert (await chat.resume())[0] == "compensated"
 
@@ -75,7 +76,8 @@ async def test_queue_after_the_commit_is_reported(chat):
 )
 @with_chat
 async def test_shortened_list_under_rerun_has_no_plain_commit(chat, gives, stop, items):
-    hooks[stop], current = chat.kill, []
+    hooks[stop] = chat.kill
+    current = []
     buyer = looping(worker(current, "function"), current, gives=gives, midway=True, orders=[items])
     assert await finish(chat, chat.sequence(buyer, resume="rerun")) == UNPROVEN
 
@@ -154,7 +156,8 @@ async def test_item_from_a_tool_callback_starts_a_new_turn(chat, crash):
 @pytest.mark.parametrize("how", ["own step", "response"])
 @with_chat
 async def test_position_does_not_skip_an_item_that_a_callback_adds(chat, how):
-    current, child = [], charging("tool")
+    current = []
+    child = charging("tool")
 
     def replace_item(callback_context, llm_response):
         if call := llm_response.content.parts[0].function_call:
@@ -232,10 +235,8 @@ async def test_distinct_items_commit_beside_a_plain_tool(chat, resume, repeatabl
         return {"ok": True}
 
     tools = [check, saga_tool(work, repeatable=repeatable, require_confirmation=stop == "pause")]
-    hooks[stop], child = (
-        chat.kill,
-        LlmAgent(name="worker", model=Checker(first="check"), instruction="Buy {item}.", tools=tools),
-    )
+    hooks[stop] = chat.kill
+    child = LlmAgent(name="worker", model=Checker(first="check"), instruction="Buy {item}.", tools=tools)
     is_exact = (stop, repeatable) == (
         "crash b",
         False,

@@ -102,7 +102,8 @@ async def test_visible_change_of_branch_rolls_back_by_default(chat, stop):
 @pytest.mark.parametrize("second", ["tea", "cup"])
 @with_chat
 async def test_keep_of_a_sub_agent_leaves_out_the_steps_that_it_skipped(chat, second):
-    choices, database = iter(["tea", second]), []
+    choices = iter(["tea", second])
+    database = []
 
     async def inner(state):
         await buy(next(choices))
@@ -207,7 +208,8 @@ async def test_agent_that_continues_a_loop_runs_its_sub_agent_for_each_item(chat
             yield "worker"
             yield {"done": number + 1}
 
-    hooks["b" if stop == "inside a turn" else "never"], worker = chat.kill, agent("worker")
+    hooks["b" if stop == "inside a turn" else "never"] = chat.kill
+    worker = agent("worker")
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[worker]))
     await chat.start(root, True, kill=changes("done" if stop == "between turns" else "never"))
     assert await chat.resume() == (UNPROVEN if stop == "between turns" else COMMITTED)

@@ -26,7 +26,8 @@ async def place(order: Order) -> None:
 
 async def run_loop(chat, where, stops, *, midway, keeps=False, beside=(), saves=False):
     """Buy a, b and c. A stop is "pause", "crash X" after an item, or the name of an effect at which to crash."""
-    current, done = [], set()
+    current = []
+    done = set()
 
     class Buyer(BaseAgent):
         async def _run_async_impl(self, ctx):
@@ -180,7 +181,8 @@ async def test_router_that_chooses_again_with_a_plain_tool_rolls_back(chat):
         await buy(state["route"])
         await may_crash(state["route"])
 
-    model, hooks["crash tea"] = agent("x", ("route", {"name": "tea"})).model, chat.kill
+    model = agent("x", ("route", {"name": "tea"})).model
+    hooks["crash tea"] = chat.kill
     buyer = Coded(name="buyer", code=code, sub_agents=[LlmAgent(name="router", model=model, tools=[route])])
     await chat.start(chat.sequence(buyer), True)
     model.calls = [("route", {"name": "cup"})]

@@ -29,7 +29,8 @@ class Asker(BaseLlm):
     made: int = 0
 
     async def generate_content_async(self, llm_request, stream=False):
-        tools, part = list(llm_request.tools_dict), types.Part(text="Done.")
+        tools = list(llm_request.tools_dict)
+        part = types.Part(text="Done.")
         if self.made < len(tools):
             part = types.Part.from_function_call(name=tools[self.made], args={"name": self.current[-1]})
         self.made = 0 if part.text else self.made + 1
@@ -46,7 +47,9 @@ def asking(kind, current):
 
 def timed_loop(kind, where, *, midway=False):
     """Return a loop that writes the time to a key of its own, or else in one text with the item."""
-    current, clock, done = [], count(1000), set()
+    current = []
+    clock = count(1000)
+    done = set()
 
     class Loop(BaseAgent):
         async def _run_async_impl(self, ctx):

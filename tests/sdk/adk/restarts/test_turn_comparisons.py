@@ -126,7 +126,8 @@ async def test_recipient_that_only_code_supplies_is_not_skipped_silently(chat, w
 @pytest.mark.parametrize("resumable", [True, False])
 @with_chat
 async def test_text_before_a_call_does_not_end_the_turn(chat, resumable):
-    text, sizes = types.Part(text="Let me buy that."), count()
+    text = types.Part(text="Let me buy that.")
+    sizes = count()
     calls = [types.Part.from_function_call(name="work", args={"name": "tea"}) for _ in range(2)]
     model = Scripted(script=lambda: [text, calls.pop()] if calls else [text])
 

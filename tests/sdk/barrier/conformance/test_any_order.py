@@ -16,7 +16,8 @@ from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
 
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
 SAGAS = 8
 CALLS = 48
 

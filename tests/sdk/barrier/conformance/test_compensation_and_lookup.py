@@ -12,8 +12,10 @@ from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = pytest.mark.conformance
 
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
-NOT_FOUND, FAILED_PRECONDITION = grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
+NOT_FOUND = grpc.StatusCode.NOT_FOUND
+FAILED_PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION
 
 
 @pytest.mark.every_driver

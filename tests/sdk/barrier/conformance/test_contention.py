@@ -26,7 +26,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
-OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
+OK = grpc.StatusCode.OK
+UNKNOWN = grpc.StatusCode.UNKNOWN
 
 
 @pytest.fixture(autouse=True)

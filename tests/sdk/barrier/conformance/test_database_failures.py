@@ -28,7 +28,9 @@ from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
-OK, ABORTED, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.ABORTED, grpc.StatusCode.UNKNOWN
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
+UNKNOWN = grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 
 

@@ -84,7 +84,8 @@ def undoes_by_key(request, held):
 
 def seats(case, undo, **options):
     """Return a service whose compensation calls `undo` and opens no barrier."""
-    service, block = Service("declared.Seats", **options), case.block
+    service = Service("declared.Seats", **options)
+    block = case.block
 
     def hold(request: Seat) -> Held:
         with block():
@@ -124,7 +125,8 @@ async def test_none_means_that_the_action_will_never_run(case, uninspected):
 
 
 async def test_compensation_is_called_once_and_its_block_runs_once(sessions, uninspected):
-    service, started = Service("declared.Once", barrier=sessions), []
+    service = Service("declared.Once", barrier=sessions)
+    started = []
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -204,7 +206,8 @@ def test_sync_compensation_cannot_read_an_async_sessionmaker():
 
 def undeclared(sessions, undo):
     """Return a service, and a list that gains an item each time the action's block runs."""
-    service, held = Service("undeclared.Seats"), []
+    service = Service("undeclared.Seats")
+    held = []
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -232,7 +235,8 @@ async def test_replay_never_runs_the_block(sessions):
 
 
 async def test_early_return_of_a_replay_does_not_replace_the_stored_response(sessions):
-    service, held = Service("undeclared.Early"), []
+    service = Service("undeclared.Early")
+    held = []
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -252,7 +256,8 @@ async def test_early_return_of_a_replay_does_not_replace_the_stored_response(ses
 
 
 async def test_action_without_a_barrier_is_not_replayed():
-    service, held = Service("undeclared.Plain"), []
+    service = Service("undeclared.Plain")
+    held = []
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -277,11 +282,13 @@ async def test_without_a_replay_the_log_names_the_declaration(sessions, caplog):
 )
 def test_saga_releases_the_seat_after_a_lost_reply(sessions, monkeypatch, is_declared, at_most_once, expected):
     """The action commits and then fails. The coordinator never allows a replay of an `at_most_once` step."""
-    service, calls = Service("declared.Sagas", barrier=sessions if is_declared else None), []
+    service = Service("declared.Sagas", barrier=sessions if is_declared else None)
+    calls = []
     compensate = stored_responses.StoredResponses._compensate
 
     def after_a_restart(self, *arguments):
-        self._readers, self._latest = {}, None
+        self._readers = {}
+        self._latest = None
         return compensate(self, *arguments)
 
     monkeypatch.setattr(stored_responses.StoredResponses, "_compensate", after_a_restart)

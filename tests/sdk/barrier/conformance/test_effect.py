@@ -15,7 +15,8 @@ from tests.support.barrier.fixtures import database_url
 
 pytestmark = pytest.mark.conformance
 
-MADE, VOIDED = AuthorizeResponse(authorization_id="auth-1"), VoidResponse()
+MADE = AuthorizeResponse(authorization_id="auth-1")
+VOIDED = VoidResponse()
 NO = grpc.StatusCode.FAILED_PRECONDITION
 
 
@@ -44,7 +45,8 @@ async def test_a_known_key_is_answered_from_its_row(payments: PaymentsParticipan
     """S2: the provider is called once, and the abort reason is replayed."""
     payments.provider.abort_reason = "fraud suspected"
     async with payments.serving() as caller:
-        first, again = await caller.act(), await caller.act(amends_attempt="2")
+        first = await caller.act()
+        again = await caller.act(amends_attempt="2")
         found = await caller.look_up()
     assert [ended.response for ended in (first, again, found)] == [MADE] * 3
     assert {ended.trailers["amends-abort-bin"] for ended in (first, again, found)} == {b"fraud suspected"}
@@ -93,7 +95,8 @@ async def test_rejection_with_unstorable_text_is_recorded(payments: PaymentsPart
 
 async def test_rejection_after_failed_attempt_is_not_sealed(payments: PaymentsParticipant) -> None:
     """S4: the earlier attempt may have had its effect."""
-    payments.provider.before, payments.provider.after = [None, Rejected("the customer is blocked")], [died()]
+    payments.provider.before = [None, Rejected("the customer is blocked")]
+    payments.provider.after = [died()]
     async with payments.serving() as caller:
         await caller.act()
         assert str(await caller.act(amends_attempt="2")) == "FAILED_PRECONDITION"
@@ -215,7 +218,8 @@ async def test_lookup_seals_action_that_never_started(payments: PaymentsParticip
 
 async def test_lookup_of_started_action_queries_provider(payments: PaymentsParticipant) -> None:
     """S4: success is recorded; NOT_FOUND is unsealed."""
-    payments.provider.before, payments.provider.after = [died()], []
+    payments.provider.before = [died()]
+    payments.provider.after = []
     async with payments.serving() as caller:
         await caller.act()
         assert str(await caller.look_up()) == "NOT_FOUND"

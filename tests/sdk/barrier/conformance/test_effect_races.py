@@ -40,7 +40,9 @@ class HeldPayments(AsyncPayments):
         self, payments: PaymentsParticipant, sessions: async_sessionmaker[Any]
     ) -> None:  # Any: any kind of session
         super().__init__(sessions, payments.provider)
-        self.inside, self.go_on, self.cancelled = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.inside = asyncio.Event()
+        self.go_on = asyncio.Event()
+        self.cancelled = asyncio.Event()
 
     async def Authorize(self, request: AuthorizeRequest, context: Context) -> AuthorizeResponse:
         async with barrier.effect(self.sessions) as effect:
@@ -150,7 +152,8 @@ async def test_success_after_sealed_lookup_is_unknown(payments: PaymentsParticip
 @contextmanager
 def changed_when_read(sessions: async_sessionmaker[Any], url: str, state: str) -> Generator[None]:  # Any: any kind
     """Another process changes the action's row to this state as soon as it was read."""
-    engine, other = sessions.kw["bind"].sync_engine, create_engine(with_driver(url))
+    engine = sessions.kw["bind"].sync_engine
+    other = create_engine(with_driver(url))
     changes = [f"UPDATE amends_barrier SET state = '{state}', response = '' WHERE direction = 'action'"]
 
     def change(connection: Any, cursor: Any, statement: str, *others: Any) -> None:  # Any: as in SQLAlchemy's stubs

@@ -13,7 +13,8 @@ from timeline.v1 import timeline_pb2 as pb
 
 pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
-OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
+OK = grpc.StatusCode.OK
+UNKNOWN = grpc.StatusCode.UNKNOWN
 STEP = Step(saga_id="s-1")
 
 
@@ -23,7 +24,9 @@ async def is_undone_and_runs_again(participant: BarrierParticipant) -> None:
     assert answer.code is UNKNOWN, answer
     assert participant.database.effects() == []
     assert participant.database.rows() == {}
-    participant.handlers.do, participant.handlers.swallowed, participant.handlers.blocks = write_effect, (), 1
+    participant.handlers.do = write_effect
+    participant.handlers.swallowed = ()
+    participant.handlers.blocks = 1
     assert (await participant.do(STEP)).code is OK
     assert participant.database.effects() == ["s-1"]
 
@@ -38,14 +41,16 @@ async def test_a_swallowed_exception_rolls_back(
     participant: BarrierParticipant, caplog: pytest.LogCaptureFixture
 ) -> None:
     """S4."""
-    participant.handlers.do, participant.handlers.swallowed = fail, (BaseException,)
+    participant.handlers.do = fail
+    participant.handlers.swallowed = (BaseException,)
     await is_undone_and_runs_again(participant)
     assert "ValueError left the barrier's block" in caplog.text
 
 
 async def test_swallowed_rejection_is_still_sent(participant: BarrierParticipant) -> None:
     """S4."""
-    participant.handlers.do, participant.handlers.swallowed = refuse, (BaseException,)
+    participant.handlers.do = refuse
+    participant.handlers.swallowed = (BaseException,)
     answer = await participant.do(STEP)
     assert answer.code == grpc.StatusCode.FAILED_PRECONDITION
     assert answer.sealed
@@ -56,7 +61,8 @@ async def test_swallowed_rejection_is_still_sent(participant: BarrierParticipant
 async def test_try_later_rolls_back(participant: BarrierParticipant) -> None:
     """S4: even if the handler catches it."""
     for swallowed in ((), (BaseException,)):
-        participant.handlers.do, participant.handlers.swallowed = put_off, swallowed
+        participant.handlers.do = put_off
+        participant.handlers.swallowed = swallowed
         answer = await participant.do(STEP)
         assert answer.code == grpc.StatusCode.UNAVAILABLE
         assert answer.trailers["amends-executed"] == "no"

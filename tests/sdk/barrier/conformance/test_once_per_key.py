@@ -13,13 +13,15 @@ from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix, pytest.mark.every_driver]
 
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
 
 
 async def test_the_work_of_a_key_is_done_once(participant: BarrierParticipant) -> None:
     """S2: a repeated call is answered from the row, with the original response."""
     step = Step(saga_id="s-1")
-    first, second = await participant.do(step), await participant.do(step)
+    first = await participant.do(step)
+    second = await participant.do(step)
     assert first.code == OK
     assert second.code == OK
     assert first.response == second.response
@@ -64,7 +66,8 @@ async def test_fifty_mixed_calls_at_once(participant: BarrierParticipant) -> Non
 @pytest.mark.parametrize("processes", [1, 2])
 async def test_two_copies_at_once_run_once(participant: BarrierParticipant, processes: int) -> None:
     """S2: the second waits for the first, in the process or in the database, and gets the original response."""
-    step, held = Step(saga_id="s-1"), Held()
+    step = Step(saga_id="s-1")
+    held = Held()
     participant.handlers.pause = held
     async with running_participant(participant.database) as other:
         first = asyncio.create_task(participant.do(step))
@@ -82,7 +85,8 @@ async def test_two_copies_at_once_run_once(participant: BarrierParticipant, proc
 @pytest.mark.parametrize("processes", [1, 2])
 async def test_a_compensation_waits_for_the_action(participant: BarrierParticipant, processes: int) -> None:
     """S5."""
-    step, held = Step(saga_id="s-1"), Held()
+    step = Step(saga_id="s-1")
+    held = Held()
     participant.handlers.pause = held
     async with running_participant(participant.database) as other:
         action = asyncio.create_task(participant.do(step))
@@ -91,7 +95,8 @@ async def test_a_compensation_waits_for_the_action(participant: BarrierParticipa
         if processes == 2 and participant.database.on_postgres:
             await eventually(participant.database.has_lock_waiter, what="the compensation waits for the action's row")
         held.go_on.set()
-        done, undone = await action, await undo
+        done = await action
+        undone = await undo
     assert done.code == OK
     assert undone.code == OK
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
@@ -99,7 +104,8 @@ async def test_a_compensation_waits_for_the_action(participant: BarrierParticipa
 
 async def test_duplicate_gives_up_at_its_deadline(participant: BarrierParticipant) -> None:
     """S2: the first call is unaffected."""
-    step, held = Step(saga_id="s-1"), Held()
+    step = Step(saga_id="s-1")
+    held = Held()
     participant.handlers.pause = held
     async with running_participant(participant.database) as other:
         first = asyncio.create_task(participant.do(step))
@@ -119,7 +125,8 @@ async def test_duplicate_gives_up_at_its_deadline(participant: BarrierParticipan
 
 async def test_cancelled_call_is_atomic(participant: BarrierParticipant) -> None:
     """S4: an async handler rolls back; a thread finishes and commits."""
-    step, held = Step(saga_id="s-1"), Held()
+    step = Step(saga_id="s-1")
+    held = Held()
     participant.handlers.pause = held
     call = asyncio.create_task(participant.do(step))
     await held.reached.wait()
@@ -135,7 +142,8 @@ async def test_cancelled_call_is_atomic(participant: BarrierParticipant) -> None
 
 async def test_shutdown_during_lock_wait_leaks_no_lock(participant: BarrierParticipant) -> None:
     """S2, L2."""
-    step, held = Step(saga_id="s-1"), Held()
+    step = Step(saga_id="s-1")
+    held = Held()
     participant.handlers.pause = held
     first = asyncio.create_task(participant.do(step))
     await held.reached.wait()

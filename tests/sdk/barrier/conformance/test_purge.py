@@ -16,7 +16,8 @@ from tests.support.barrier.participant import BarrierDatabase, BarrierParticipan
 
 pytestmark = pytest.mark.conformance
 
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
 
 DAY = timedelta(days=1)
@@ -29,7 +30,8 @@ def step_of_age(age: timedelta, saga_id: str = "s-old", *, kind: str = "compensa
 @pytest.mark.every_driver
 async def test_purged_step_is_unknown(participant: BarrierParticipant) -> None:
     """S4."""
-    old, young = step_of_age(3 * DAY), step_of_age(DAY, "s-young")
+    old = step_of_age(3 * DAY)
+    young = step_of_age(DAY, "s-young")
     for step in (old, young):
         assert (await participant.do(step)).code is OK
     assert await participant.database.purge(older_than=2 * DAY) == 1
@@ -56,7 +58,8 @@ async def test_a_purge_between_the_two_claims_of_a_compensation(participant: Bar
         pytest.skip("SQLite has one writer at a time, and the compensation is it")
     step = step_of_age(3 * DAY)
     assert (await participant.do(step)).code is OK
-    forgotten, deleted = datetime.now(UTC) - 2 * DAY, list[int]()
+    forgotten = datetime.now(UTC) - 2 * DAY
+    deleted = list[int]()
 
     def purge_after_horizon_query(*asked: object) -> None:
         if deleted or "amends_barrier_horizon" not in str(asked[2]):

@@ -24,7 +24,8 @@ from tests.support.engines import sqlite_file
 
 pytestmark = [pytest.mark.conformance, pytest.mark.slow, pytest.mark.every_driver, pytest.mark.sqlalchemy]
 
-OK, UNKNOWN = grpc.StatusCode.OK, grpc.StatusCode.UNKNOWN
+OK = grpc.StatusCode.OK
+UNKNOWN = grpc.StatusCode.UNKNOWN
 OTHER_CONNECTION = "wrote through another connection"
 
 

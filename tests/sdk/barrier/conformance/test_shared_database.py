@@ -18,7 +18,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.infrastructure, pytest.mark.conformance, pytest.mark.every_driver]
 
-OK, ABORTED = grpc.StatusCode.OK, grpc.StatusCode.ABORTED
+OK = grpc.StatusCode.OK
+ABORTED = grpc.StatusCode.ABORTED
 STEP = Step(saga_id="s-1")
 BOTH_KINDS = pytest.mark.parametrize("sync", [False, True], ids=["async", "sync"])
 DRIVERS = pytest.mark.parametrize(

@@ -48,7 +48,8 @@ async def case(request):
 
 def seats(case, *, early=False):
     """Return a service. Its compensation tests the response before its block if `early`."""
-    service, block = Service("stored.Seats"), case.block
+    service = Service("stored.Seats")
+    block = case.block
 
     def note(request, held, effect):
         assert not getattr(effect, "started_before", False)
@@ -100,7 +101,8 @@ async def test_after_a_restart(case):
 
 
 async def test_a_function_that_never_uses_the_barrier_gets_none():
-    service, seen = Service("stored.Plain"), []
+    service = Service("stored.Plain")
+    seen = []
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -132,7 +134,9 @@ def test_a_saga_undoes_the_values_that_the_action_saw(sqlite_url, monkeypatch, r
     if restarted:
         monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
         monkeypatch.setattr(stored_responses.StoredResponses, "action", lambda _, behaviour: behaviour)
-    service, done, undone = Service("stored.Fares", guarantee=Guarantee.BARRIER), [], []
+    service = Service("stored.Fares", guarantee=Guarantee.BARRIER)
+    done = []
+    undone = []
 
     @service.step
     def pay(request: Fare) -> Fare:
@@ -207,7 +211,8 @@ class Repository:
 @pytest.mark.parametrize("style", ["returns", "not found", "unguarded"])
 async def test_none_is_no_reason_to_skip_the_undo_after_a_restart(sqlite_url, run_guarded, guarantee, style):
     DATABASE.sessions = sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
-    service, undone = Service(f"stored.Helped{guarantee is None}", guarantee=guarantee), []
+    service = Service(f"stored.Helped{guarantee is None}", guarantee=guarantee)
+    undone = []
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -236,7 +241,8 @@ async def test_none_is_no_reason_to_skip_the_undo_after_a_restart(sqlite_url, ru
 
 async def test_a_compensation_that_ignores_the_response_needs_no_barrier(sqlite_url):
     DATABASE.sessions = sessionmaker(create_engine(sqlite_url, poolclass=NullPool))
-    service, undone = Service("stored.ByRequest"), []
+    service = Service("stored.ByRequest")
+    undone = []
 
     @service.step
     def hold(request: Seat) -> Held:

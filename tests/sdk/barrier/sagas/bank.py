@@ -128,7 +128,10 @@ class Network(NoFault):
     """
 
     def __init__(self, *, replies=(), requests=(), before=None):
-        self.replies, self.requests, self.before, self.lost = replies, requests, before or {}, []
+        self.replies = replies
+        self.requests = requests
+        self.before = before or {}
+        self.lost = []
 
     async def call(self, site, send):
         names = {str(site.direction), f"{site.direction} {site.attempt}"}

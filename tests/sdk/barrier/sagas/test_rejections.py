@@ -52,7 +52,8 @@ def payment(step=debit, **options):
     ids=["replayed", "replay lost", "at most once", "window", "lookup lost", "undeclared"],
 )
 def test_only_a_debit_that_happened_is_refunded(bank, guard, case, amount, booked):
-    bank.guard, (step, options, lost) = guard, case
+    bank.guard = guard
+    step, options, lost = case
     end = play(payment(step, **options), Debit(amount), Network(replies=lost))
     assert isinstance(end, Compensated)
     assert entries() == booked
@@ -70,7 +71,8 @@ def test_empty_error_is_no_rejection_for_the_barrier_either(amount, booked):
 
 @AMOUNTS
 def test_abort_after_a_lost_reply(amount, booked):
-    saga, retried = payment(), asyncio.Event()
+    saga = payment()
+    retried = asyncio.Event()
 
     async def body(rehearsal):
         handle = await rehearsal.client.start(saga, Debit(amount))
@@ -96,7 +98,8 @@ def test_undeclared_barrier_skips_the_refund_after_a_repeated_decline():
 
 @GUARDS
 def test_replay_never_runs_an_action_and_blocks_a_late_one(bank, guard):
-    bank.guard, network = guard, Network(requests=["action"])
+    bank.guard = guard
+    network = Network(requests=["action"])
 
     async def body(rehearsal):
         end = await rehearsal.run(payment(retry=ONCE), Debit(5))
@@ -110,7 +113,8 @@ def test_replay_never_runs_an_action_and_blocks_a_late_one(bank, guard):
 
 
 def test_interrupted_effect_is_undone_by_key_and_not_resumed(bank):
-    bank.guard, bank.errors = "effect", [RuntimeError()]
+    bank.guard = "effect"
+    bank.errors = [RuntimeError()]
     assert isinstance(play(payment(retry=ONCE), Debit(5)), Compensated)
     assert entries() == [5, -5]
 
@@ -145,7 +149,8 @@ def test_client_driven_step(amount, booked):
 
 @GUARDS
 def test_declined_retriable_step_succeeds_on_an_operators_retry(bank, guard):
-    bank.guard, network = guard, Network()
+    bank.guard = guard
+    network = Network()
     saga = Saga("pay", input=Debit)
     saga.retriable("debit", debit(saga.input), rejected_if=declined)
 
@@ -181,7 +186,8 @@ def test_code_that_is_no_rejection_is_retried(bank):
 
 
 def test_effect_that_fails_with_a_code_that_is_no_rejection_is_undone(bank):
-    bank.guard, bank.errors = "effect", [Rejected("the receipt is missing", code=NOT_FOUND)]
+    bank.guard = "effect"
+    bank.errors = [Rejected("the receipt is missing", code=NOT_FOUND)]
     assert isinstance(play(payment(codes=Codes(removed_rejected=[NOT_FOUND]), retry=ONCE), Debit(5)), Compensated)
     assert entries() == [5, -5]
 

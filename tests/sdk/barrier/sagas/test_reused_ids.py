@@ -542,12 +542,14 @@ class Family:
     def saga(self, shape, *, fails=False, **options):
         refund = Saga("refund", input=Order)
         refund.retriable("credit", self.credit(refund.input))
-        action, compensation = self.bank.debit, refund if "by a saga" in shape else self.credit
+        action = self.bank.debit
+        compensation = refund if "by a saga" in shape else self.credit
         if "child" in shape:
             action = Saga("payment", input=Order)
             action.step("debit", self.bank.debit(action.input), **options)
         if "grandchild" in shape:
-            payment, action = action, Saga("middle", input=Order)
+            payment = action
+            action = Saga("middle", input=Order)
             action.pivot("pay", payment(action.input))
         saga = Saga("order", input=Order, timeout=DAY)
         saga.step("pay", action(saga.input), compensation=compensation(saga.input))

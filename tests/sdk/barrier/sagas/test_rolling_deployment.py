@@ -22,7 +22,8 @@ from tests.sdk.barrier.sagas.bank import (
 )
 from tests.support.waiting import pause
 
-COMMITTED, COMPENSATED = saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED
+COMMITTED = saga_pb2.Saga.STATE_COMMITTED
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
 
 
 @pytest.fixture

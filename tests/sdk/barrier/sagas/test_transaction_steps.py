@@ -234,7 +234,8 @@ async def test_converted_step_keeps_its_running_sagas(sessions, tmp_path, guaran
     """A declared saga is undone, and a client-driven one resumes without repeating its step."""
     new, new_hold = sync_functions(sessions)
     old, old_hold = with_blocks(new.name, sessions, guarantee)
-    sale, ledger = Saga("sale", input=Order), f"sqlite:///{tmp_path}/sagas.db"
+    sale = Saga("sale", input=Order)
+    ledger = f"sqlite:///{tmp_path}/sagas.db"
     held = sale.step("hold", old_hold(sale.input))
     sale.wait_for("paid", Order)
     async with amends.embedded(ledger, services=[old]) as client:

@@ -85,7 +85,8 @@ def test_undo_that_may_have_run_before_the_barrier_is_not_repeated(bank, guard):
 @GUARDS
 def test_declared_barrier_without_the_row_needs_an_operator(bank, guard):
     """The participant uses another database, or one that was restored. A retry works once the row is back."""
-    bank.guard, saved = guard, []
+    bank.guard = guard
+    saved = []
 
     def lose_rows():
         with sessions() as session:

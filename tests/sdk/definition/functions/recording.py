@@ -62,7 +62,8 @@ class Redeployed(NoFault):
     """Replaces the response of a step's action by a value of another class."""
 
     def __init__(self, step, value):
-        self._step, self._data = step, OtherClass(value).data
+        self._step = step
+        self._data = OtherClass(value).data
 
     async def call(self, site, send):
         answer = await send()
@@ -74,7 +75,8 @@ class RecordingService:
     """A service whose steps record their requests in `calls`."""
 
     def __init__(self):
-        self.service, self.calls = Service(f"recorder.Service{next(numbers)}"), []
+        self.service = Service(f"recorder.Service{next(numbers)}")
+        self.calls = []
 
     def step(self, name, request, response=None, result=None, *, undo=False):
         def action(given):
@@ -84,7 +86,8 @@ class RecordingService:
         def compensation(given, answer):
             self.calls.append((f"undo {name}", given, answer))
 
-        action.__name__, action.__annotations__ = name, {"given": request, "return": response}
+        action.__name__ = name
+        action.__annotations__ = {"given": request, "return": response}
         step = self.service.step(action)
         if undo:
             step.compensate(compensation)

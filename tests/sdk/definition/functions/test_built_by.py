@@ -134,7 +134,8 @@ class Shop:
     """A service of its own name that records its requests, and a coordinator that takes JSON."""
 
     def __init__(self):
-        self.service, self.seen = Service(f"built.Shop{next(_numbers)}"), []
+        self.service = Service(f"built.Shop{next(_numbers)}")
+        self.seen = []
 
     def step(self, name, request, effect=lambda: None):
         async def action(given):
@@ -144,7 +145,8 @@ class Shop:
         async def undo(given, _):
             self.seen.append(("undo", given))
 
-        action.__name__, action.__annotations__ = name, {"given": request, "return": None}
+        action.__name__ = name
+        action.__annotations__ = {"given": request, "return": None}
         step = self.service.step(action)
         step.compensate(undo)
         return step
@@ -158,7 +160,8 @@ class Shop:
     @asynccontextmanager
     async def running(self, saga, *others):
         async with Rehearsal({"shop": [self.service, *others]}) as self.rehearsal:
-            self.api, self.saga = SagaServiceStub(self.rehearsal.channel), saga
+            self.api = SagaServiceStub(self.rehearsal.channel)
+            self.saga = saga
             await self.api.RegisterSagaDefinition(RegisterSagaDefinitionRequest(definition=saga.definition()))
             yield self.rehearsal
 
@@ -189,7 +192,8 @@ async def refused(code, text):
     assert text in raised.value.details()
 
 
-INVALID, EXISTS = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.ALREADY_EXISTS
+INVALID = grpc.StatusCode.INVALID_ARGUMENT
+EXISTS = grpc.StatusCode.ALREADY_EXISTS
 orders = pytest.mark.parametrize("order", [Decorated, Partial])
 
 
@@ -203,7 +207,8 @@ def shop():
 @on_virtual_time
 async def test_validators_and_factories_run_once_for_each_saga(shop, order, grpcurl):
     async with shop.running(shop.paying(order)):
-        books.checks, books.day = 0, 2
+        books.checks = 0
+        books.day = 2
         await shop.play("a", {"amount": 5000}, grpcurl=grpcurl)
         books.day = 3
         await shop.play("b", {"amount": 7}, grpcurl=grpcurl)
@@ -225,7 +230,8 @@ async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, o
     def decline():
         raise Rejected("declined")
 
-    keep, fail = shop.step("keep", order, next_day), shop.step("fail", Note, decline)
+    keep = shop.step("keep", order, next_day)
+    fail = shop.step("fail", Note, decline)
     saga = Saga("whole", input=order, built_by=shop.service)
     saga.step("keep", keep(saga.input))
     saga.step("fail", fail(Note("")))
@@ -245,7 +251,8 @@ async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, o
 async def test_python_start_is_not_validated_again(shop, order, by_name):
     async with shop.running(saga := shop.paying(order)) as rehearsal:
         given = order(amount=5000)
-        books.is_closed, books.day = True, 2
+        books.is_closed = True
+        books.day = 2
         await rehearsal.client.start(saga.name if by_name else saga, given, saga_id="s")
         await rehearsal.settled("s")
     assert shop.seen == [Payment(100, 1, given.id)]
@@ -269,7 +276,8 @@ async def test_repeated_start_is_recognised_by_what_was_sent(shop, order):
         both = await asyncio.gather(*(shop.start("s", {"amount": 5000}) for _ in range(2)))
         assert sorted(each.started for each in both) == [False, True]
         await rehearsal.settled("s")
-        books.is_closed, books.day = True, 2
+        books.is_closed = True
+        books.day = 2
         assert not (await shop.start("s", {"amount": 5000}, grpcurl=True)).started
         async with refused(EXISTS, "different input"):
             await shop.start("s", {"amount": 6000})
@@ -300,7 +308,8 @@ async def test_every_reader_gets_the_built_input(shop):
         if len(shop.seen) > 3:
             raise Rejected("declined")
 
-    note, last = shop.step("note", Note), shop.step("last", Note, decline)
+    note = shop.step("note", Note)
+    last = shop.step("last", Note, decline)
     saga = Saga("readers", input=Basket, output=Note, built_by=shop.service)
     saga.undo_only("before", note(Note(saga.input.speed)))
     saga.for_each("line", saga.input.lines, lambda line: note(Note(line.sku)), concurrency=1)
@@ -400,7 +409,8 @@ async def test_client_retries_a_start_and_a_signal_until_the_builder_is_back(sho
         await task
 
     async with shop.running(saga := offer(shop)) as rehearsal:
-        client, operator = rehearsal.client, OperatorServiceStub(rehearsal.channel)
+        client = rehearsal.client
+        operator = OperatorServiceStub(rehearsal.channel)
         await once_released(client.start(saga.name, Note(""), saga_id="s"))
         await once_released(client.signal("s", "reply", message_class(Reply)(accepted={"amount": 5000})))
         await rehearsal.settled("s")

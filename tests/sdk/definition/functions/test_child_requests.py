@@ -66,22 +66,27 @@ def decline(_request):
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "way"), ALL_WAYS)
 def test_each_way_works_for_each_form(kind, way):
-    recorder, child = RecordingService(), Saga("child", input=kind)
+    recorder = RecordingService()
+    child = Saga("child", input=kind)
     child.read_only("note", recorder.step("note", Plain)(Plain(child.input.guest)))
-    work, fail = recorder.step("work", Given), recorder.step("fail", Given, result=decline)
+    work = recorder.step("work", Given)
+    fail = recorder.step("fail", Given, result=decline)
 
     def call(given, target=child):
         return WAYS[way](target, kind, given)
 
-    commits, rolls_back = Saga("commits", input=Order), Saga("rolls-back", input=Order)
-    one, many = commits.input.one, commits.input.many
+    commits = Saga("commits", input=Order)
+    rolls_back = Saga("rolls-back", input=Order)
+    one = commits.input.one
+    many = commits.input.many
     commits.read_only("read_only", call(one))
     commits.pivot("pivot", call(one))
     commits.retriable("detached", call(one, child.detached))
     commits.for_each("detached_items", many, lambda item: call(item, child.detached), kind="retriable")
     commits.retriable("retriable", call(one))
 
-    one, many = rolls_back.input.one, rolls_back.input.many
+    one = rolls_back.input.one
+    many = rolls_back.input.many
     rolls_back.undo_only("undo_only", call(one))
     rolls_back.step("child", call(one), compensation=child)
     rolls_back.step("call", work(one), compensation=call(one))
@@ -102,7 +107,8 @@ def test_each_way_works_for_each_form(kind, way):
 @pytest.mark.parametrize("kind", FIELDS)
 @pytest.mark.parametrize("detached", [False, True])
 def test_other_ways_are_refused_with_one_that_works(kind, detached):
-    child, parent = Saga("child", input=kind), Saga("parent", input=Given)
+    child = Saga("child", input=kind)
+    parent = Saga("parent", input=Given)
     target, name = (child.detached, r"child\.detached") if detached else (child, "child")
     for call in (lambda: target(guest=parent.input.guest), target):
         with pytest.raises(DefinitionError, match=rf"write {name}\.bind\({kind.__name__}\)"):
@@ -154,8 +160,10 @@ class Flag:
     ],
 )
 def test_error_about_a_python_field_names_its_python_type(name, python_type):
-    saga, child = Saga("typed", input=Typed), Saga("child", input=Flag)
-    field, call = getattr(saga.input, name), child(Flag(value=True))
+    saga = Saga("typed", input=Typed)
+    child = Saga("child", input=Flag)
+    field = getattr(saga.input, name)
+    call = child(Flag(value=True))
     mistakes = (
         lambda: child(field),
         lambda: child.bind(Flag)(value=field),
@@ -170,7 +178,8 @@ def test_error_about_a_python_field_names_its_python_type(name, python_type):
 
 
 def test_error_names_the_python_type_of_a_target_an_item_and_a_narrowed_number():
-    saga, child = Saga("typed", input=Typed), Saga("child", input=Flag)
+    saga = Saga("typed", input=Typed)
+    child = Saga("child", input=Flag)
     with pytest.raises(DefinitionError, match=r"value is of type bool, but each\.item is of type Decimal"):
         saga.for_each("each", saga.input.prices, lambda price: child.bind(Flag)(value=price))
     with pytest.raises(UnknownFieldError, match=r"is of type date \| None: it has no field 'year'"):

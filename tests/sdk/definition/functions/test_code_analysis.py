@@ -19,8 +19,10 @@ from tests.sdk.definition.functions.recording import OtherClass, RecordingServic
 pytestmark = pytest.mark.unit
 
 CONFIG = {"currency": "USD"}
-LOOSE, TIGHT = {"EUR": 1000}, {"EUR": 100}
-ANY_TEXT, LETTERS = re.compile(r".*"), re.compile(r"[a-z]*")
+LOOSE = {"EUR": 1000}
+TIGHT = {"EUR": 100}
+ANY_TEXT = re.compile(r".*")
+LETTERS = re.compile(r"[a-z]*")
 
 
 class Unconfigured:
@@ -90,8 +92,12 @@ def draws_id(self):
 
 
 def test_only_an_id_that_differs_is_refused_in_a_definition():
-    recorder, derived, drawn = RecordingService(), with_hook(derives_id), with_hook(draws_id)
-    first, second, saga = recorder.step("first", derived), recorder.step("second", drawn), Saga("ids", input=drawn)
+    recorder = RecordingService()
+    derived = with_hook(derives_id)
+    drawn = with_hook(draws_id)
+    first = recorder.step("first", derived)
+    second = recorder.step("second", drawn)
+    saga = Saga("ids", input=drawn)
     saga.read_only("first", first(derived(1)))
     with pytest.raises(DefinitionError, match=r"Hooked\d+\.text is computed"):
         saga.read_only("second", second(drawn(saga.input.amount)))
@@ -133,7 +139,9 @@ def test_outage_inside_a_validator_is_retried():
         if outages:
             raise outages.pop()
 
-    recorder, cls, plain = RecordingService(), with_hook(asks_service), make_dataclass("Amount", [("amount", int)])
+    recorder = RecordingService()
+    cls = with_hook(asks_service)
+    plain = make_dataclass("Amount", [("amount", int)])
     saga = Saga("outage", input=plain)
     saga.pivot("pay", recorder.step("pay", cls).bind(cls)(amount=saga.input.amount))
     assert state(recorder.play(saga, plain(1))) == "COMMITTED"

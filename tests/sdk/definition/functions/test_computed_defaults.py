@@ -96,7 +96,8 @@ def with_factory(hint, factory):
 
 def requests(cls, call, given=None):
     """Run two sagas of one definition, and return the request of each."""
-    recorder, saga = RecordingService(), Saga("twice", input=cls if given else Order)
+    recorder = RecordingService()
+    saga = Saga("twice", input=cls if given else Order)
     saga.pivot("only", call(recorder.step("only", cls), saga.input))
     found = []
     for _ in range(2):
@@ -119,7 +120,8 @@ def test_model_records_that_its_timestamp_was_not_passed():
 
 @pytest.mark.parametrize(("hint", "factory"), [(date, date.today), (float, time.time)])
 def test_date_or_float_may_stay_unbound(hint, factory):
-    cls, before = with_factory(hint, factory), factory()
+    cls = with_factory(hint, factory)
+    before = factory()
     first, second = requests(cls, lambda step, order: step.bind(cls)(text=order.text))
     assert before <= first.token <= second.token <= factory()
 
@@ -140,7 +142,8 @@ def test_compensation_gets_the_timestamp_of_its_action():
     def decline(_):
         raise Rejected("declined")
 
-    recorder, saga = RecordingService(), Saga("undo", input=Order)
+    recorder = RecordingService()
+    saga = Saga("undo", input=Order)
     saga.step("record", recorder.step("record", Note, undo=True).bind(Note)(text=saga.input.text))
     saga.pivot("pay", recorder.step("pay", Order, None, decline)(saga.input))
     assert state(recorder.play(saga, Order("a"))) == "COMPENSATED"
@@ -149,7 +152,8 @@ def test_compensation_gets_the_timestamp_of_its_action():
 
 def test_client_driven_step_takes_its_timestamp_in_the_client():
     recorder = RecordingService()
-    call, after = recorder.step("record", Note).bind(Note)(text="a"), now()
+    call = recorder.step("record", Note).bind(Note)(text="a")
+    after = now()
 
     async def scenario():
         async with Rehearsal({"recorder": [recorder.service]}) as rehearsal, rehearsal.client.open() as saga:
@@ -165,7 +169,9 @@ def test_timestamp_that_a_dataclass_has_already_computed_is_refused_with_the_edi
 
 
 def test_binding_reads_a_timestamp_that_json_omits():
-    recorder, saga, began = RecordingService(), Saga("stamped", input=Note), datetime.now(UTC)
+    recorder = RecordingService()
+    saga = Saga("stamped", input=Note)
+    began = datetime.now(UTC)
     step = recorder.step("keep", Note)
     for name in ("first", "second"):
         saga.read_only(name, step.bind(Note)(text="b", at=saga.input.at))

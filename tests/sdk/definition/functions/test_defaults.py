@@ -69,8 +69,11 @@ def version(*fields):
 
 
 def checkout():
-    recorder, saga = RecordingService(), Saga("checkout", input=Order, output=Order)
-    check, pay, given = recorder.step("check", Order), recorder.step("pay", Pay), saga.input
+    recorder = RecordingService()
+    saga = Saga("checkout", input=Order, output=Order)
+    check = recorder.step("check", Order)
+    pay = recorder.step("pay", Pay)
+    given = saga.input
     saga.read_only("check", check(given), when=given.fraud_check)
     saga.pivot("pay", pay(Pay(given.price, given.currency, given.coupon, given.tags, given.extras)))
     saga.output(Order)(price=given.price, coupon=given.coupon, tags=given.tags, extras=given.extras)
@@ -138,7 +141,8 @@ def test_invalid_input_is_refused_before_it_is_stored(given, problem):
     ids=str,
 )
 def test_formats_are_checked_at_any_depth_without_quoting_the_value(hint, value, problem):
-    recorder, cls = RecordingService(), version(("item", hint))
+    recorder = RecordingService()
+    cls = version(("item", hint))
     saga = Saga("formats", input=cls)
     saga.read_only("show", recorder.step("show", cls)(saga.input))
     with pytest.raises(Refused, match=problem) as refusal:
@@ -160,7 +164,8 @@ def test_repeated_start_from_any_sender_returns_the_same_saga():
 
 
 def test_signal_is_completed_and_checked():
-    recorder, saga = RecordingService(), Saga("review", input=Items)
+    recorder = RecordingService()
+    saga = Saga("review", input=Items)
     review = saga.wait_for("review", Review, rejected_if=lambda review: review.fraud)
     saga.pivot("ship", recorder.step("ship", Review)(review.response))
     with pytest.raises(Refused, match=r"Review\.fraud is required"):
@@ -193,11 +198,10 @@ class PaymentId(str):
     ],
 )
 def test_computed_default_is_never_frozen_into_a_definition(factory):
-    recorder, cls = (
-        RecordingService(),
-        version(("amount", int), ("token", type(factory()), field(default_factory=factory))),
-    )
-    pay, saga = recorder.step("pay", cls), Saga("pay", input=cls)
+    recorder = RecordingService()
+    cls = version(("amount", int), ("token", type(factory()), field(default_factory=factory)))
+    pay = recorder.step("pay", cls)
+    saga = Saga("pay", input=cls)
     for call in (pay(cls(saga.input.amount)), pay(cls(1)), pay.bind(cls)(amount=1)):
         with pytest.raises(DefinitionError, match=r"the default of Version\d+\.token is computed"):
             saga.pivot("pay", call)
@@ -212,8 +216,10 @@ def test_computed_default_is_never_frozen_into_a_definition(factory):
     "factory", [list, DEFAULT_TAGS.copy, lambda: list(DEFAULT_TAGS), partial(list, "ab"), lambda: [str(len("ab"))]]
 )
 def test_constant_factory_is_an_ordinary_default(factory):
-    recorder, cls = RecordingService(), version(("amount", int), ("tags", list[str], field(default_factory=factory)))
-    show, saga = recorder.step("show", cls), Saga("show", input=cls)
+    recorder = RecordingService()
+    cls = version(("amount", int), ("tags", list[str], field(default_factory=factory)))
+    show = recorder.step("show", cls)
+    saga = Saga("show", input=cls)
     saga.read_only("bound", show(cls(saga.input.amount)))
     saga.read_only("whole", show(saga.input))
     recorder.play(saga, Cli('{"amount": 1}'))
@@ -232,7 +238,8 @@ def test_default_from_the_environment_is_fixed_but_private(factory, monkeypatch)
     monkeypatch.setenv("STAGE_REGION", "north")
     monkeypatch.setenv("STAGE_ZONE", "NORTH/1")
     cls = version(("amount", int), ("region", str, field(default_factory=factory)))
-    recorder, saga = RecordingService(), Saga("region", input=cls)
+    recorder = RecordingService()
+    saga = Saga("region", input=cls)
     show = recorder.step("show", cls)
     saga.read_only("whole", show(saga.input))
     assert b"north" not in saga.definition().SerializeToString()
@@ -251,8 +258,10 @@ def test_declaring_a_step_takes_no_number_from_a_counter():
 
 
 def test_client_driven_step_may_use_a_computed_default():
-    recorder, cls = RecordingService(), version(("token", UUID, field(default_factory=uuid4)))
-    pay, request = recorder.step("pay", cls), cls()
+    recorder = RecordingService()
+    cls = version(("token", UUID, field(default_factory=uuid4)))
+    pay = recorder.step("pay", cls)
+    request = cls()
 
     async def scenario():
         async with Rehearsal({"recorder": [recorder.service]}) as rehearsal, rehearsal.client.open() as saga:
@@ -263,7 +272,8 @@ def test_client_driven_step_may_use_a_computed_default():
 
 
 def test_redacted_default_stays_out_of_the_descriptors():
-    recorder, cls = RecordingService(), version(("password", str, field(default="hunter2", repr=False)))
+    recorder = RecordingService()
+    cls = version(("password", str, field(default="hunter2", repr=False)))
     saga = Saga("login", input=cls)
     saga.read_only("login", recorder.step("login", cls)(saga.input))
     assert b"hunter2" not in saga.definition().SerializeToString()
@@ -289,7 +299,8 @@ def test_redacted_default_stays_out_of_the_descriptors():
 def test_is_set_asks_for_truth_unless_the_field_may_be_none(hint, unset, error):
     cls = version(("error", hint))
     for value, outcome in ((unset, "COMMITTED"), (error, "COMPENSATED")):
-        recorder, saga = RecordingService(), Saga("pay", input=Items)
+        recorder = RecordingService()
+        saga = Saga("pay", input=Items)
         pay = recorder.step("pay", Items, cls, cls(value))
         saga.pivot("pay", pay(saga.input), rejected_if=lambda result: is_set(result.error))
         assert state(recorder.play(saga, Items([]))) == outcome
@@ -313,8 +324,10 @@ def test_condition_that_can_never_hold_is_refused(hint, condition):
 
 
 def test_none_is_not_replaced_by_the_default_of_its_target():
-    recorder, cls = RecordingService(), version(("currency", str | None))
-    quote, pay = recorder.step("quote", cls, cls, cls(None)), recorder.step("pay", Pay)
+    recorder = RecordingService()
+    cls = version(("currency", str | None))
+    quote = recorder.step("quote", cls, cls, cls(None))
+    pay = recorder.step("pay", Pay)
     early = Saga("early", input=cls)
     early.pivot("pay", pay(Pay(ONE, early.input.currency)))
     with pytest.raises(InvalidRequestError, match=r"fills Pay\.currency, which does not accept None"):
@@ -329,8 +342,10 @@ def test_none_is_not_replaced_by_the_default_of_its_target():
 
 
 def test_field_of_a_skipped_step_is_none_empty_or_its_default():
-    recorder, saga = RecordingService(), Saga("skip", input=Items)
-    quote, pay = recorder.step("quote", Items, Order), recorder.step("pay", Pay)
+    recorder = RecordingService()
+    saga = Saga("skip", input=Items)
+    quote = recorder.step("quote", Items, Order)
+    pay = recorder.step("pay", Pay)
     order = saga.read_only("quote", quote(saga.input), when=saga.input.urgent).response
     saga.pivot("pay", pay(Pay(ONE, order.currency, order.coupon, order.tags, order.extras)))
     recorder.play(saga, Items([]))
@@ -339,8 +354,10 @@ def test_field_of_a_skipped_step_is_none_empty_or_its_default():
 
 @pytest.mark.parametrize("use", ["binding", "condition", "fan-out", "rejected_if", "unread"])
 def test_renamed_response_field_stops_the_step_that_reads_it(use):
-    recorder, saga = RecordingService(), Saga("rename", input=Items)
-    pick, ship = recorder.step("pick", Items, Items, Items(["a"]), undo=True), recorder.step("ship", Items, undo=True)
+    recorder = RecordingService()
+    saga = Saga("rename", input=Items)
+    pick = recorder.step("pick", Items, Items, Items(["a"]), undo=True)
+    ship = recorder.step("ship", Items, undo=True)
     rejected_if = (lambda items: is_set(items.skus)) if use == "rejected_if" else None
     items = saga.step("pick", pick(saga.input), rejected_if=rejected_if).response
     if use == "fan-out":
@@ -359,8 +376,10 @@ def test_renamed_response_field_stops_the_step_that_reads_it(use):
 
 
 def test_response_of_an_older_class_gets_the_defaults_of_the_definition():
-    recorder, saga = RecordingService(), Saga("older", input=Items)
-    quote, pay = recorder.step("quote", Items, Order, Order(ONE)), recorder.step("pay", Pay)
+    recorder = RecordingService()
+    saga = Saga("older", input=Items)
+    quote = recorder.step("quote", Items, Order, Order(ONE))
+    pay = recorder.step("pay", Pay)
     order = saga.read_only("quote", quote(saga.input)).response
     saga.pivot("pay", pay(Pay(order.price, order.currency, order.coupon, order.tags)), when=order.fraud_check)
     recorder.play(saga, Items([]), fault=Redeployed("quote", version(("price", Decimal))(ONE)))

@@ -68,19 +68,22 @@ ADDED = {
 def edit(request):
     """A value, its equal in an edited and renamed class, and two values that differ from it."""
     hint, options, other = ADDED.get(request.param, ADDED["string"])
-    old, new = release("Order", ("amount", int)), release("Purchase", ("amount", int), ("more", hint, field(**options)))
+    old = release("Order", ("amount", int))
+    new = release("Purchase", ("amount", int), ("more", hint, field(**options)))
     if request.param == "model":
         new = create_model(f"Model{next(numbers)}", amount=(int, ...), more=(str, "EUR"))
         return old(5), new(amount=5, more="EUR"), [new(amount=6), new(amount=5, more=other)]
     if request.param == "nested":
-        cart, basket = release("Cart", ("lines", dict[str, old])), release("Basket", ("lines", dict[str, new]))
+        cart = release("Cart", ("lines", dict[str, old]))
+        basket = release("Basket", ("lines", dict[str, new]))
         return cart({"a": old(5)}), basket({"a": new(5)}), [basket({"a": new(6)}), basket({"a": new(5, other)})]
     return old(5), new(5), [new(6), new(5, other)]
 
 
 def test_a_repeated_start_or_signal_is_recognised_and_a_different_one_is_refused(edit):
     first, same, different = edit
-    old, new = waiting(type(first), type(first)), waiting(type(same), type(same))
+    old = waiting(type(first), type(first))
+    new = waiting(type(same), type(same))
 
     async def scenario(rehearsal):
         client = rehearsal.client
@@ -102,7 +105,8 @@ def test_a_repeated_start_or_signal_is_recognised_and_a_different_one_is_refused
 
 def test_a_reverted_release_repeats_a_start_and_a_signal(edit):
     same, first, different = edit
-    old, new = waiting(type(same), type(same)), waiting(type(first), type(first))
+    old = waiting(type(same), type(same))
+    new = waiting(type(first), type(first))
 
     async def scenario(rehearsal):
         client = rehearsal.client
@@ -123,11 +127,15 @@ def test_a_repeat_is_recognised_after_a_declared_removal(case):
     added = [("note", str, "")] if case == "replaced" else []
     old = release("Order", ("amount", int), ("more", hint, field(**options)))
     new = release("Order", ("amount", int), *added, __amends_removed__=("more",))
-    first, same, different = old(5, value), new(5), new(6)
+    first = old(5, value)
+    same = new(5)
+    different = new(6)
     if case == "nested":
-        old, new = release("Cart", ("lines", list[old])), release("Cart", ("lines", list[new]))
+        old = release("Cart", ("lines", list[old]))
+        new = release("Cart", ("lines", list[new]))
         first, same, different = old([first, first]), new([same, same]), new([same, different])
-    recorder, edited = RecordingService(), RecordingService()
+    recorder = RecordingService()
+    edited = RecordingService()
     edited.service = Service(f"{recorder.service.name}Edited", aliases=[recorder.service.name])
     old_pay = recorder.step("pay", old, Wrapping, Wrapping(), undo=True)
     pay = edited.step("pay", new, Wrapping, undo=True)
@@ -163,7 +171,8 @@ def test_a_repeat_is_recognised_after_a_declared_removal(case):
 
 @pytest.mark.parametrize("sender", [Cli, Grpcurl])
 def test_a_start_from_json_is_repeated_with_the_added_default(sender):
-    old, new = release("Order", ("amount", int)), release("Order", ("amount", int), ("currency", str, "EUR"))
+    old = release("Order", ("amount", int))
+    new = release("Order", ("amount", int), ("currency", str, "EUR"))
 
     async def scenario(rehearsal):
         await rehearsal.client.start(waiting(old, old), old(5), saga_id="s")
@@ -188,7 +197,8 @@ def test_a_signal_of_another_class_needs_a_declaration_but_a_moved_one_does_not(
 
 
 def test_an_output_is_read_as_its_renamed_class_but_not_as_an_unrelated_one():
-    old, new = release("Receipt", ("amount", int)), release("Invoice", ("amount", int), ("currency", str, "EUR"))
+    old = release("Receipt", ("amount", int))
+    new = release("Invoice", ("amount", int), ("currency", str, "EUR"))
     recorder = RecordingService()
     saga = Saga("order", input=old, output=old)
     saga.output(old)(amount=saga.pivot("pay", recorder.step("pay", old, old, old(5))(saga.input)).response.amount)
@@ -205,8 +215,10 @@ def test_an_output_is_read_as_its_renamed_class_but_not_as_an_unrelated_one():
 
 
 def test_a_renamed_member_of_a_union_keeps_its_stored_name():
-    card, renamed = release("Card", ("token", str)), release("CreditCard", ("token", str), __amends_name__="Card")
-    old, new = release("Pay", ("by", card | int)), release("Pay", ("by", renamed | int))
+    card = release("Card", ("token", str))
+    renamed = release("CreditCard", ("token", str), __amends_name__="Card")
+    old = release("Pay", ("by", card | int))
+    new = release("Pay", ("by", renamed | int))
     assert read_as(new, old(card("t"))) == new(renamed("t"))
     assert read_as(old, new(renamed("t"))) == old(card("t"))
 
@@ -240,7 +252,8 @@ def test_an_edited_validator_of_the_same_version_leaves_a_value_as_it_is(before,
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (None, 2), (None, None), (2, 1)])
 def test_a_stricter_validator_of_another_version_applies(before, after):
-    old, new = order(strip, before), order(limit, after)
+    old = order(strip, before)
+    new = order(limit, after)
     assert read_as(new, old("ORD-7", 5)).number == "7"
     with pytest.raises(errors.UnreadablePayloadError, match="too much"):
         read_as(new, old("ORD-7", 500))
@@ -334,7 +347,8 @@ def test_an_added_field_that_reorders_a_set_makes_no_difference():
 
 
 def test_a_purged_saga_is_recognised_by_the_hash_of_its_older_input():
-    old, new = release("Order", ("amount", int)), release("Order", ("amount", int), ("currency", str, "EUR"))
+    old = release("Order", ("amount", int))
+    new = release("Order", ("amount", int), ("currency", str, "EUR"))
 
     async def scenario():
         async with Rehearsal({}, settings={"retention_s": 1}) as rehearsal:
@@ -350,8 +364,10 @@ def test_a_purged_saga_is_recognised_by_the_hash_of_its_older_input():
 
 def test_a_client_repeats_a_step_with_an_edited_class(edit):
     first, same, different = edit
-    recorder, edited = RecordingService(), RecordingService()
-    old, new = recorder.step("pay", type(first), undo=True), edited.step("pay", type(same), undo=True)
+    recorder = RecordingService()
+    edited = RecordingService()
+    old = recorder.step("pay", type(first), undo=True)
+    new = edited.step("pay", type(same), undo=True)
     # One server cannot have two versions of a service, so the two share a former name instead.
     recorder.service.aliases = edited.service.aliases = (f"former.Service{next(numbers)}",)
 
@@ -376,9 +392,12 @@ def test_a_client_repeats_a_step_with_an_edited_class(edit):
 
 def test_a_value_that_is_passed_whole_keeps_a_field_that_its_definition_lacks(edit):
     first, _, (_, value) = edit
-    old, new, recorder = type(first), type(value), RecordingService()
+    old = type(first)
+    new = type(value)
+    recorder = RecordingService()
     old_quote, new_quote = (release("Quote", ("best", each), ("others", list[each])) for each in (old, new))
-    saga, pay = Saga("order", input=old), recorder.step("pay", old)
+    saga = Saga("order", input=old)
+    pay = recorder.step("pay", old)
     quote = saga.wait_for("quote", old_quote, timeout=MINUTE).response
     saga.pivot("best", pay(quote.best))
     saga.for_each("other", quote.others, pay, kind="retriable")

@@ -115,8 +115,10 @@ def test_generated_id_is_found_inside_any_sequence():
 @pytest.mark.parametrize("cls", [Parcel, ParcelModel])
 @pytest.mark.parametrize("address", [{"city": "Oslo"}, {"city": "", "floor": 0, "note": None}], ids=str)
 def test_typed_dict_keeps_exactly_its_keys(cls, address):
-    recorder, saga = RecordingService(), Saga("ship", input=cls)
-    ship, label = recorder.step("ship", cls), recorder.step("label", Address, Address, lambda given: given)
+    recorder = RecordingService()
+    saga = Saga("ship", input=cls)
+    ship = recorder.step("ship", cls)
+    label = recorder.step("label", Address, Address, lambda given: given)
     saga.read_only("whole", ship(saga.input))
     returned = saga.read_only("label", label(saga.input.to)).response
     saga.read_only("bound", ship.bind(cls)(to={"city": returned.city}))
@@ -128,7 +130,8 @@ def test_typed_dict_keeps_exactly_its_keys(cls, address):
 
 
 def test_typed_dict_is_an_input_and_an_output():
-    recorder, saga = RecordingService(), Saga("label", input=Address, output=Address)
+    recorder = RecordingService()
+    saga = Saga("label", input=Address, output=Address)
     saga.pivot("label", recorder.step("label", Address)(saga.input))
     saga.output(Address)(city=saga.input.city, floor=saga.input.floor)
     recorder.play(saga, {"city": "Oslo", "floor": 2})
@@ -138,7 +141,8 @@ def test_typed_dict_is_an_input_and_an_output():
 
 
 def test_absent_key_of_a_response_is_called_optional():
-    recorder, saga = RecordingService(), Saga("label", input=Address)
+    recorder = RecordingService()
+    saga = Saga("label", input=Address)
     returned = saga.read_only(
         "label", recorder.step("label", Address, Address, lambda given: given)(saga.input)
     ).response
@@ -161,8 +165,10 @@ def test_unsupported_typed_dict_is_refused_with_the_reason(hint, advice):
 
 @pytest.mark.parametrize("cls", [Booking, BookingModel])
 def test_offset_datetime_keeps_its_offset_from_every_sender(cls):
-    recorder, saga = RecordingService(), Saga("book", input=cls)
-    book, text = recorder.step("book", cls), '{"at": "2027-03-01T20:00-08:00"}'
+    recorder = RecordingService()
+    saga = Saga("book", input=cls)
+    book = recorder.step("book", cls)
+    text = '{"at": "2027-03-01T20:00-08:00"}'
     saga.read_only("whole", book(saga.input))
     saga.read_only("bound", book.bind(cls)(at=saga.input.at))
     for given in (cls(at=datetime.fromisoformat(EVENING)), Cli(text), Grpcurl(text)):

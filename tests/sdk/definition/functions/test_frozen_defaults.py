@@ -18,7 +18,8 @@ pytestmark = pytest.mark.unit
 DAY = date(2030, 1, 1)
 books = SimpleNamespace(day=DAY, days=[DAY])
 calendar = ModuleType("calendar")
-calendar.day, calendar.days = DAY, [DAY]
+calendar.day = DAY
+calendar.days = [DAY]
 numbers = count()
 
 
@@ -115,7 +116,8 @@ def test_only_a_factory_that_may_read_a_variable_warns(warnings_of, hint, factor
 
 
 def test_output_warns_and_keeps_the_version_of_an_explicit_value(caplog):
-    step, fingerprints = step_of(Order), set()
+    step = step_of(Order)
+    fingerprints = set()
     for fields in ({"day": DAY}, {}):
         assert not caplog.records
         saga = Saga("noted", input=Order, output=Note)

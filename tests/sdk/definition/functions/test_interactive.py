@@ -30,7 +30,8 @@ def outcome(service, saga, given):
 
 @pytest.mark.parametrize("is_built", [False, True])
 def test_functions_may_follow_a_saga(is_built):
-    service, undone = Service(f"later.Seats{next(numbers)}"), []
+    service = Service(f"later.Seats{next(numbers)}")
+    undone = []
 
     @service.step
     def hold(request: Seat) -> None: ...

@@ -44,7 +44,8 @@ hotels = Service("methods.Hotels", barrier=False)
 
 class Hotels:
     def __init__(self, number):
-        self.number, self.calls = number, []
+        self.number = number
+        self.calls = []
 
     @hotels.step
     async def book(self, request: Stay) -> Room:
@@ -86,7 +87,8 @@ def outcome(instance, city):
 
 
 def test_each_instance_serves_with_its_own_state():
-    first, second = Hotels(1), Hotels(2)
+    first = Hotels(1)
+    second = Hotels(2)
     committed = outcome(first, "Oslo")
     assert isinstance(committed, Committed)
     assert committed.output == Room(1)
@@ -113,7 +115,8 @@ async def test_on_an_instance_a_step_is_a_plain_method():
 
 
 def test_compensations_may_share_a_name():
-    service, undone = Service("methods.Unnamed", barrier=False), []
+    service = Service("methods.Unnamed", barrier=False)
+    undone = []
 
     class Steps:
         @service.step
@@ -188,7 +191,8 @@ seats = Service("methods.Seats", barrier_attribute="store.sessions")
 
 class Seats:
     def __init__(self, store):
-        self.store, self.undone = store, []
+        self.store = store
+        self.undone = []
 
     @seats.step
     def hold(self, request: Seat) -> Held:

@@ -48,7 +48,8 @@ def dataclass_of(*fields, **options):
 
 
 def forward(cls, given):
-    recorder, saga = RecordingService(), Saga("forward", input=cls)
+    recorder = RecordingService()
+    saga = Saga("forward", input=cls)
     saga.read_only("show", recorder.step("show", cls)(saga.input))
     recorder.play(saga, given)
     return recorder.calls[0][1]
@@ -74,7 +75,8 @@ def check_total(self):
 @pytest.mark.parametrize("hook", [extend, push, check_total])
 def test_list_that_post_init_changes_in_place_is_built_before_it_is_read_from_json(hook):
     cls = dataclass_of(("prices", list[int]), namespace={"__post_init__": hook})
-    recorder, saga = RecordingService(), Saga("lines", input=cls)
+    recorder = RecordingService()
+    saga = Saga("lines", input=cls)
     saga.read_only("show", recorder.step("show", Lines)(Lines(saga.input.prices)))
     recorder.play(saga, Cli('{"prices": [1]}'))
     assert recorder.calls == [("show", Lines(cls([1]).prices))]
@@ -84,7 +86,8 @@ def test_list_that_post_init_changes_in_place_is_built_before_it_is_read_from_js
 def test_default_that_an_object_computes_is_not_frozen_into_a_definition(factory):
     fixed = ("currency", str, field(default_factory=lambda: request.currency))
     cls = dataclass_of(fixed, ("tenant", str, field(default_factory=factory)))
-    pay, saga = RecordingService().step("pay", cls).bind(cls), Saga("pay", input=Lines)
+    pay = RecordingService().step("pay", cls).bind(cls)
+    saga = Saga("pay", input=Lines)
     saga.read_only("given", pay(tenant=saga.id))
     with pytest.raises(DefinitionError, match=r"\.tenant is computed"):
         saga.pivot("pay", pay())
@@ -111,8 +114,10 @@ def test_default_that_stands_in_for_a_skipped_step_is_not_validated():
         amount: Annotated[int, AfterValidator(lambda amount: amount + 30)] = 5
 
     quoted = dataclass_of(("amount", int))
-    recorder, saga = RecordingService(), Saga("skip", input=Lines)
-    quote, pay = recorder.step("quote", Lines, quoted, quoted(5)), recorder.step("pay", Fee)
+    recorder = RecordingService()
+    saga = Saga("skip", input=Lines)
+    quote = recorder.step("quote", Lines, quoted, quoted(5))
+    pay = recorder.step("pay", Fee)
     amount = saga.read_only("quote", quote(saga.input), when=is_set(saga.input.prices)).response.amount
     saga.read_only("pay", pay.bind(Fee)(amount=amount))
     for prices, paid in (([], 5), ([1], 35)):
@@ -161,8 +166,10 @@ def test_error_inside_a_tuple_names_the_field_of_the_class():
 
 def test_item_that_is_none_is_refused_by_the_name_of_its_list():
     cls = dataclass_of(("orders", list[Lines | None]))
-    recorder, saga = RecordingService(), Saga("items", input=cls)
-    show, echo = recorder.step("show", Lines), recorder.step("echo", cls, cls, lambda given: given)
+    recorder = RecordingService()
+    saga = Saga("items", input=cls)
+    show = recorder.step("show", Lines)
+    echo = recorder.step("echo", cls, cls, lambda given: given)
     saga.for_each("show", saga.read_only("echo", echo(saga.input)).response.orders, show, kind="read_only")
     assert "orders[1]" in recorder.play(saga, cls([Lines([]), None])).failure.message
 
@@ -188,8 +195,11 @@ def test_default_that_has_become_invalid_reaches_the_compensation(monkeypatch):
         monkeypatch.setitem(calendar, "is_late", value=True)
         raise Rejected("declined")
 
-    recorder, saga, booking = RecordingService(), Saga("late", input=Lines), Booking()
-    book, pay = recorder.step("book", Booking, undo=True), recorder.step("pay", Lines, None, decline)
+    recorder = RecordingService()
+    saga = Saga("late", input=Lines)
+    booking = Booking()
+    book = recorder.step("book", Booking, undo=True)
+    pay = recorder.step("pay", Lines, None, decline)
     saga.step("book", book(booking))
     saga.pivot("pay", pay(saga.input))
     recorder.play(saga, Lines([]))

@@ -65,7 +65,8 @@ def model(**fields):
 
 
 def forward(cls):
-    recorder, saga = RecordingService(), Saga("forward", input=cls)
+    recorder = RecordingService()
+    saga = Saga("forward", input=cls)
     saga.read_only("show", recorder.step("show", cls)(saga.input))
     return recorder, saga
 
@@ -79,7 +80,8 @@ def forward(cls):
     ],
 )
 def test_model_arrives_as_pydantic_builds_it_and_prints_as_the_cli_accepts_it(text):
-    (recorder, saga), order = forward(Order), Order.model_validate_json(text)
+    recorder, saga = forward(Order)
+    order = Order.model_validate_json(text)
     for given in (order, Cli(text)):
         found = recorder.play(saga, given)
         assert recorder.calls == [("show", order)]
@@ -128,8 +130,11 @@ def test_unset_field_whose_default_protobuf_would_hide_is_refused():
 
 def test_references_fill_unions_tuples_nested_lists_and_json():
     source = model(card=(Card, ...), rows=(list[list[int]], ...), note=(str | None, None), count=(int, 2**60))
-    recorder, saga = RecordingService(), Saga("references", input=source)
-    show, pack, given = recorder.step("show", Order), recorder.step("pack", Row), saga.input
+    recorder = RecordingService()
+    saga = Saga("references", input=source)
+    show = recorder.step("show", Order)
+    pack = recorder.step("pack", Row)
+    given = saga.input
     details = {"saga": saga.id, "count": given.count, "note": given.note, "fixed": [1]}
     request = show.bind(Order)(
         price=Decimal(1), payment=given.card, grid=[[given.count], [1]], pair=(given.count, given.note), details=details
@@ -151,7 +156,8 @@ def test_references_fill_unions_tuples_nested_lists_and_json():
 
 def test_optional_reference_fills_an_optional_union():
     source = model(card=(Card | None, None))
-    recorder, saga = RecordingService(), Saga("optional", input=source)
+    recorder = RecordingService()
+    saga = Saga("optional", input=source)
     saga.read_only("show", recorder.step("show", Order).bind(Order)(price=Decimal(1), payment=saga.input.card))
     for card in (None, Card(number="4")):
         recorder.play(saga, source(card=card))
@@ -160,7 +166,9 @@ def test_optional_reference_fills_an_optional_union():
 
 def test_constraint_of_a_target_is_checked_as_early_as_possible():
     source = model(price=(Decimal, ...))
-    recorder, saga, literal = RecordingService(), Saga("early", input=source), Saga("literal", input=source)
+    recorder = RecordingService()
+    saga = Saga("early", input=source)
+    literal = Saga("literal", input=source)
     show = recorder.step("show", Order).bind(Order)
     saga.read_only("show", show(price=saga.input.price))
     with pytest.raises(InvalidRequestError, match=r"does not fit Order\.price: Input should be greater than 0"):
@@ -171,7 +179,8 @@ def test_constraint_of_a_target_is_checked_as_early_as_possible():
 
 
 def test_validator_runs_once_and_not_on_a_default():
-    recorder, saga = RecordingService(), Saga("fee", input=Fee, output=Fee)
+    recorder = RecordingService()
+    saga = Saga("fee", input=Fee, output=Fee)
     echo = recorder.step("echo", Fee, Fee, lambda request: request)
     first = saga.read_only("first", echo(saga.input))
     second = saga.read_only("second", echo(first.response))
@@ -192,8 +201,11 @@ def positive(value):
 
 def test_json_does_not_bypass_a_validator():
     source = model(amount=(Annotated[int, AfterValidator(positive)], ...), size=(Size, Size.SMALL))
-    recorder, direct, checked = RecordingService(), Saga("direct", input=source), Saga("checked", input=source)
-    show, pack = recorder.step("show", source), recorder.step("pack", Row)
+    recorder = RecordingService()
+    direct = Saga("direct", input=source)
+    checked = Saga("checked", input=source)
+    show = recorder.step("show", source)
+    pack = recorder.step("pack", Row)
     direct.pivot("pack", pack(Row([direct.input.amount])))
     with pytest.raises(Refused, match="must be positive"):
         recorder.play(direct, Cli('{"amount": -1}'))
@@ -206,8 +218,10 @@ def test_json_does_not_bypass_a_validator():
 
 def test_string_settings_apply_before_a_field_is_read():
     config = ConfigDict(str_strip_whitespace=True, str_to_upper=True)
-    source, target = model(code=(str, ...), __config__=config), model(code=(str, ...))
-    recorder, saga = RecordingService(), Saga("strip", input=source)
+    source = model(code=(str, ...), __config__=config)
+    target = model(code=(str, ...))
+    recorder = RecordingService()
+    saga = Saga("strip", input=source)
     saga.read_only("show", recorder.step("show", target).bind(target)(code=saga.input.code))
     recorder.play(saga, Cli('{"code": " eur "}'))
     assert recorder.calls == [("show", target(code="EUR"))]
@@ -275,7 +289,8 @@ def test_cli_takes_every_alias_and_the_values_of_an_enum():
         town=(str, Field(validation_alias=pydantic.AliasChoices("town", "city"))),
         level=(IntEnum("Level", "LOW HIGH"), ...),
     )
-    (recorder, saga), text = forward(cls), '{"_id": "7", "city": "Oslo", "level": 2}'
+    recorder, saga = forward(cls)
+    text = '{"_id": "7", "city": "Oslo", "level": 2}'
     recorder.play(saga, Cli(text))
     assert recorder.calls == [("show", cls.model_validate_json(text))]
 

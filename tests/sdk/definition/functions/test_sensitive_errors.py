@@ -22,7 +22,8 @@ from vault.v1.vault_pb2 import StoreRequest
 
 pytestmark = [pytest.mark.security, pytest.mark.unit]
 
-SECRET, DIGITS = "31/12/1984", 198419841984
+SECRET = "31/12/1984"
+DIGITS = 198419841984
 
 
 class Colour(Enum):
@@ -96,7 +97,8 @@ def test_invalid_stored_value(style, name, hint, stored):
 
 @pytest.mark.parametrize("validator", [date.fromisoformat, int, Colour, reformatted, custom, asserted, looked_up])
 def test_validator_of_a_sensitive_field(validator):
-    name, hint = validator.__name__.title().replace("_", ""), Annotated[str, AfterValidator(partial(call, validator))]
+    name = validator.__name__.title().replace("_", "")
+    hint = Annotated[str, AfterValidator(partial(call, validator))]
     assert "1984" in error_of(holder("model", f"Open{name}", hint, marked=False), born=SECRET)
     assert "1984" not in error_of(holder("model", f"Marked{name}", hint), born=SECRET)
     # Every field of a class inside a sensitive field is sensitive, and so is a field that holds a marked one.

@@ -172,7 +172,8 @@ def test_mistakes_are_refused_by_name(mistake, message):
 
 def test_exported_protos_compile_to_the_served_descriptors(tmp_path):
     assert CliRunner().invoke(app, ["export", __name__, "--out", str(tmp_path)]).exit_code == 0
-    names, out = list(hotels.proto_files()), tmp_path / "set.binpb"
+    names = list(hotels.proto_files())
+    out = tmp_path / "set.binpb"
     includes = (tmp_path, CHECKOUT / "proto", Path(grpc_tools.__file__).with_name("_proto"))
     assert protoc.main(["protoc", *(f"-I{each}" for each in includes), f"-o{out}", *names]) == 0
     compiled = list(FileDescriptorSet.FromString(out.read_bytes()).file)
@@ -197,7 +198,8 @@ def test_export_keeps_a_file_that_it_did_not_write(tmp_path):
 @pytest.mark.parametrize(("first", "other"), [("class", "payload class"), ("service", "service")])
 def test_a_service_cannot_have_the_name_of_a_payload_class(first, other):
     payload = make_dataclass("Payment", [("cents", int)])
-    payload.__module__, service = f"{first}_first", Service(f"{first}_first.Payment")
+    payload.__module__ = f"{first}_first"
+    service = Service(f"{first}_first.Payment")
 
     @service.step
     def greet(request: Guest) -> None: ...

@@ -14,7 +14,9 @@ from tests.sdk.definition.functions.recording import numbers
 
 pytestmark = pytest.mark.unit
 
-books, today, TAGS = SimpleNamespace(day="monday"), "monday", ["gift"]
+books = SimpleNamespace(day="monday")
+today = "monday"
+TAGS = ["gift"]
 
 
 class Books:
@@ -45,7 +47,8 @@ def capped(function):
     return wrapper
 
 
-cap, logged_cap = functools.partial(cap_at, limit=100), logged(cap_at)
+cap = functools.partial(cap_at, limit=100)
+logged_cap = logged(cap_at)
 
 
 def checks_and_caps(self):

@@ -50,7 +50,8 @@ def test_row_can_be_added_and_then_merged(given, engine):
             session.merge(guest)
             session.commit()
 
-    recorder, saga = RecordingService(), Saga("guest", input=Guest)
+    recorder = RecordingService()
+    saga = Saga("guest", input=Guest)
     added = saga.pivot("add", recorder.step("add", Guest, Guest, add)(saga.input))
     saga.retriable("extend", recorder.step("extend", Guest, None, extend)(added.response))
     assert state(recorder.play(saga, given())) == "COMMITTED"
@@ -76,7 +77,8 @@ def test_row_that_is_returned_from_a_barrier_has_its_id(engine, kind, declared):
             session.add(guest)
         return guest
 
-    recorder, saga = RecordingService(), Saga("guest", input=Guest)
+    recorder = RecordingService()
+    saga = Saga("guest", input=Guest)
     added = saga.pivot("add", recorder.service.step(add if kind == "sync" else add_async)(saga.input))
     saga.retriable("greet", recorder.step("greet", declared)(added.response))
     assert state(recorder.play(saga, Guest(name="Ada"))) == "COMMITTED"

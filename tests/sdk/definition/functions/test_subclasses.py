@@ -64,7 +64,8 @@ def sent(cls, value):
 def test_pivot_that_returns_a_subclass_runs_once_and_warns_once(base, caplog):
     subclass = type("Branded", (base,), {"__annotations__": {"brand": str}})
     result = (dataclass(subclass) if base is Receipt else subclass)(cents=1, brand="visa")
-    recorder, saga = RecordingService(), Saga("pay", input=Payment, output=base)
+    recorder = RecordingService()
+    saga = Saga("pay", input=Payment, output=base)
     paid = saga.pivot("pay", recorder.step("pay", Payment, base, result)(saga.input)).response
     saga.retriable("file", recorder.step("file", base)(paid))
     saga.output(base)(cents=0)
@@ -76,7 +77,8 @@ def test_pivot_that_returns_a_subclass_runs_once_and_warns_once(base, caplog):
 
 
 def test_subclass_without_more_fields_is_no_reason_to_warn(caplog):
-    recorder, saga = RecordingService(), Saga("file", input=Receipt)
+    recorder = RecordingService()
+    saga = Saga("file", input=Receipt)
     step = recorder.step("file", Receipt)
     saga.read_only("input", step(saga.input))
     saga.read_only("literal", step(PrintableReceipt(1)))
@@ -101,7 +103,8 @@ def test_class_that_a_notebook_defines_again_is_the_same_class():
         row = make_dataclass("SeatRow", [("size", size)])
         return make_dataclass("Seat", [("row", row), *more]), row, size
 
-    (old, old_row, old_size), (new, row, size) = cell(), cell()
+    old, old_row, old_size = cell()
+    new, row, size = cell()
     assert sent(old, new(row(size.LARGE))) == old(old_row(old_size.LARGE))
     with pytest.raises(WrongMessageError, match="Seat was defined again with other fields"):
         sent(old, cell(("price", int))[0](row(size.LARGE), 1))

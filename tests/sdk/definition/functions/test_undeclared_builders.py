@@ -27,7 +27,8 @@ from tests.sdk.definition.functions.recording import Cli, Grpcurl, RecordingServ
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
-ANN, LOWER = "Ann@Example.org", "ann@example.org"
+ANN = "Ann@Example.org"
+LOWER = "ann@example.org"
 JSON = f'{{"email": "{ANN}"}}'
 Pay = method(LodgingServiceServicer.Pay, PayRequest, PayResponse)
 
@@ -121,8 +122,11 @@ class Payment:
 
 
 def test_conditions_items_defaults_and_the_output_read_nested_classes():
-    recorder, saga = RecordingService(), Saga("nested", input=Keyed, output=Text)
-    send, pay, given = recorder.step("send", Text), recorder.step("pay", Payment), saga.input.inner
+    recorder = RecordingService()
+    saga = Saga("nested", input=Keyed, output=Text)
+    send = recorder.step("send", Text)
+    pay = recorder.step("pay", Payment)
+    given = saga.input.inner
     saga.for_each("send", given.guests, lambda guest: send(Text(guest.email)), kind="read_only")
     saga.read_only("pay", pay(Payment(given.id, given.price)), when=is_one_of(given.owner.email, LOWER))
     saga.read_only("again", pay(Payment(given.id, given.price)))
@@ -146,8 +150,10 @@ class Ticket:
 
 def test_repeated_start_and_signal_are_recognised_by_what_was_sent():
     """S9."""
-    recorder, saga = RecordingService(), Saga("repeated", input=Ticket)
-    send, reply = recorder.step("send", Text), saga.wait_for("reply", Ticket)
+    recorder = RecordingService()
+    saga = Saga("repeated", input=Ticket)
+    send = recorder.step("send", Text)
+    reply = saga.wait_for("reply", Ticket)
     saga.read_only("first", send(Text(saga.input.email)))
     saga.read_only("second", send(Text(reply.response.email)))
 
@@ -180,7 +186,8 @@ def test_child_that_undoes_a_step_is_built(kind):
 
 
 def test_invalid_input_of_a_child_rejects_its_step():
-    child, saga = sender(recorder := RecordingService(), Checked), Saga("parent", input=Text)
+    child = sender(recorder := RecordingService(), Checked)
+    saga = Saga("parent", input=Text)
     saga.pivot("child", child.bind(Checked)(email=saga.input.email))
     failure = recorder.play(saga, Text("ann")).failure
     assert failure.reason == "INVALID_INPUT"
@@ -188,14 +195,16 @@ def test_invalid_input_of_a_child_rejects_its_step():
 
 
 def test_json_that_a_parent_passes_on_whole_is_built_for_its_child():
-    child, saga = sender(recorder := RecordingService(), Lowered), Saga("parent", input=Lowered)
+    child = sender(recorder := RecordingService(), Lowered)
+    saga = Saga("parent", input=Lowered)
     saga.pivot("child", child(saga.input))
     recorder.play(saga, Cli(JSON))
     assert emails(recorder) == [LOWER]
 
 
 def test_service_of_a_child_builds_the_input_of_its_parent():
-    child, saga = sender(recorder := RecordingService(), Text), Saga("parent", input=Lowered)
+    child = sender(recorder := RecordingService(), Text)
+    saga = Saga("parent", input=Lowered)
     saga.pivot("child", child(Text(saga.input.email)))
     recorder.play(saga, Cli(JSON))
     assert emails(recorder) == [LOWER]
@@ -211,7 +220,9 @@ class Stamped:
 
 
 def test_parent_reads_the_built_output_of_its_child():
-    recorder, child, saga = RecordingService(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
+    recorder = RecordingService()
+    child = Saga("child", input=Text, output=Stamped)
+    saga = Saga("parent", input=Text)
     child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(Stamped)(email=child.input.email)
     found = saga.read_only("child", child(saga.input)).response
@@ -222,7 +233,9 @@ def test_parent_reads_the_built_output_of_its_child():
 
 
 def test_step_that_gets_the_whole_output_of_a_child_runs_its_validators():
-    recorder, child, saga = RecordingService(), Saga("child", input=Text, output=Stamped), Saga("parent", input=Text)
+    recorder = RecordingService()
+    child = Saga("child", input=Text, output=Stamped)
+    saga = Saga("parent", input=Text)
     child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(Stamped)(email=child.input.email)
     step = saga.step("child", child(saga.input), compensation=recorder.step("undo", Stamped))
@@ -239,7 +252,9 @@ class Receipt:
 
 @pytest.mark.parametrize(("reads_time", "expected"), [(False, "COMMITTED"), (True, "RUNNING")])
 def test_parent_waits_for_a_builder_only_if_it_reads_an_unbuilt_field(reads_time, expected):
-    recorder, child, saga = RecordingService(), Saga("child", input=Text, output=Receipt), Saga("parent", input=Text)
+    recorder = RecordingService()
+    child = Saga("child", input=Text, output=Receipt)
+    saga = Saga("parent", input=Text)
     child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(Receipt)(email=child.input.email)
     found = saga.read_only("child", child(saga.input)).response
@@ -268,10 +283,13 @@ class Texts:
 
 @pytest.mark.parametrize("reads_field", [False, True])
 def test_compensation_reads_the_built_input_of_each_child(reads_field):
-    recorder, child, saga = RecordingService(), Saga("child", input=Lowered), Saga("parent", input=Texts)
+    recorder = RecordingService()
+    child = Saga("child", input=Lowered)
+    saga = Saga("parent", input=Texts)
     look = recorder.step("look", Text if reads_field else Lowered)
     child.read_only("look", look(Text(child.input.email) if reads_field else child.input))
-    call, undo = child.bind(Lowered), recorder.step("send", Text)
+    call = child.bind(Lowered)
+    undo = recorder.step("send", Text)
     saga.for_each("child", saga.input.items, lambda item: call(email=item.email), compensation=undo)
     saga.pivot("ship", recorder.step("ship", Texts, result=decline)(saga.input))
     assert state(recorder.play(saga, Texts([Text(ANN), Text("B@B")]))) == "COMPENSATED"
@@ -288,8 +306,10 @@ def lose_reply(_request):
 
 
 def test_calls_read_the_built_request_of_an_action_that_gave_no_response():
-    recorder, saga = RecordingService(), Saga("lost", input=Text)
-    charge, send = recorder.step("charge", Lowered, Text, lose_reply), recorder.step("send", Sorry)
+    recorder = RecordingService()
+    saga = Saga("lost", input=Text)
+    charge = recorder.step("charge", Lowered, Text, lose_reply)
+    send = recorder.step("send", Sorry)
     step = saga.step(
         "charge",
         charge.bind(Lowered)(email=saga.input.email),
@@ -315,8 +335,10 @@ class Numbered:
 
 
 def test_request_that_differs_each_time_is_left_to_an_operator():
-    recorder, saga = RecordingService(), Saga("varies", input=Text)
-    charge, refund = recorder.step("charge", Numbered, result=lose_reply), recorder.step("refund", Text)
+    recorder = RecordingService()
+    saga = Saga("varies", input=Text)
+    charge = recorder.step("charge", Numbered, result=lose_reply)
+    refund = recorder.step("refund", Text)
     call = charge.bind(Numbered)(email=saga.input.email)
     saga.step("charge", call, retry=Retry(maximum_attempts=1), compensation=refund, by_key=True)
     (letter,) = recorder.play(saga, Text(ANN)).dead_letters
@@ -376,11 +398,9 @@ def test_retry_repairs_a_started_saga_once_a_service_has_the_class(models):
 
 
 def test_parent_reads_the_bound_output_if_no_service_has_its_class(models):
-    recorder, child, saga = (
-        RecordingService(),
-        Saga("child", input=Text, output=models.Refund),
-        Saga("parent", input=Text),
-    )
+    recorder = RecordingService()
+    child = Saga("child", input=Text, output=models.Refund)
+    saga = Saga("parent", input=Text)
     child.sleep("rest", timedelta(minutes=1))
     child.read_only("look", recorder.step("look", Text)(child.input))
     child.output(models.Refund)(email=child.input.email)
@@ -399,7 +419,8 @@ def test_parent_reads_the_bound_output_if_no_service_has_its_class(models):
 
 def test_start_waits_for_a_service_that_is_down_and_uses_another_that_is_up(monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", timedelta(seconds=10))
-    down, up = RecordingService(), RecordingService()
+    down = RecordingService()
+    up = RecordingService()
     saga = sender(down, Model)
 
     async def start():
@@ -447,7 +468,8 @@ def test_check_fails_only_if_no_service_can_build_the_input_of_a_child(kind, cal
 
 def test_check_counts_a_service_that_uses_the_class(models):
     for returned, fails in ((models.Used, True), (models.Refund, False)):
-        saga, recorder = Saga("order", input=Text), RecordingService()
+        saga = Saga("order", input=Text)
+        recorder = RecordingService()
         charge = recorder.step("charge", Text)
         saga.read_only("quote", recorder.step("quote", Text, returned)(saga.input))
         saga.step("charge", charge(saga.input), compensation=paying(models.Refund))

@@ -70,7 +70,8 @@ def amounts(recorder):
     "given", [lambda: WithFee(100), lambda: Cli('{"amount": 100}'), lambda: Grpcurl('{"amount": 100}')]
 )
 def test_fee_is_added_once_however_far_the_value_travels(given):
-    recorder, saga = RecordingService(), Saga("fee", input=WithFee, output=Basket)
+    recorder = RecordingService()
+    saga = Saga("fee", input=WithFee, output=Basket)
     echo = recorder.step("echo", WithFee, WithFee, lambda request: request)
     first = saga.read_only("first", echo(saga.input))
     second = saga.read_only("second", echo(first.response))
@@ -82,7 +83,8 @@ def test_fee_is_added_once_however_far_the_value_travels(given):
 
 
 def test_fee_is_added_once_to_literals_and_client_driven_steps():
-    recorder, saga = RecordingService(), Saga("fee", input=Plain)
+    recorder = RecordingService()
+    saga = Saga("fee", input=Plain)
     echo = recorder.step("echo", WithFee, WithFee, lambda request: request)
     saga.read_only("literal", echo(WithFee(100)))
     recorder.play(saga, Plain(0))
@@ -98,8 +100,10 @@ def test_fee_is_added_once_to_literals_and_client_driven_steps():
 @pytest.mark.parametrize("remembered", [0, 256])
 def test_later_steps_and_the_compensation_get_what_the_action_accepted(remembered, monkeypatch):
     monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", remembered)
-    recorder, saga = RecordingService(), Saga("fee", input=Plain)
-    charge, ship = recorder.step("charge", WithFee, undo=True), recorder.step("ship", Plain, None, decline)
+    recorder = RecordingService()
+    saga = Saga("fee", input=Plain)
+    charge = recorder.step("charge", WithFee, undo=True)
+    ship = recorder.step("ship", Plain, None, decline)
     charged = saga.step("charge", charge.bind(WithFee)(amount=saga.input.amount))
     saga.pivot("ship", ship(Plain(charged.request.amount)))
     assert state(recorder.play(saga, Plain(100))) == "COMPENSATED"
@@ -114,7 +118,8 @@ def test_request_reaches_the_lookup_and_compensation_after_a_lost_reply(cls, rem
         calendar["today"] = 5
         raise ConnectionError
 
-    recorder, saga = RecordingService(), Saga("dated", input=Plain)
+    recorder = RecordingService()
+    saga = Saga("dated", input=Plain)
     book = recorder.step("book", cls, Plain, lose_reply, undo=True)
     book.lookup(lambda request: recorder.calls.append(("find", request)))
     fields = {"day": saga.input.amount} | ({"amount": 100} if cls is WithFee else {})
@@ -126,12 +131,11 @@ def test_request_reaches_the_lookup_and_compensation_after_a_lost_reply(cls, rem
 
 
 def test_step_that_serves_as_a_compensation_gets_an_expired_request():
-    recorder, saga = RecordingService(), Saga("undo", input=Dated)
-    book, cancel, ship = (
-        recorder.step("book", Dated),
-        recorder.step("cancel", Dated),
-        recorder.step("ship", Dated, None, decline),
-    )
+    recorder = RecordingService()
+    saga = Saga("undo", input=Dated)
+    book = recorder.step("book", Dated)
+    cancel = recorder.step("cancel", Dated)
+    ship = recorder.step("ship", Dated, None, decline)
     saga.step("book", book(saga.input)).compensated_by(cancel(saga.input))
     saga.pivot("ship", ship(saga.input))
     assert state(recorder.play(saga, Cli('{"day": 1}'))) == "COMPENSATED"
@@ -139,7 +143,8 @@ def test_step_that_serves_as_a_compensation_gets_an_expired_request():
 
 
 def test_invalid_value_is_rejected_before_the_function_runs():
-    recorder, saga = RecordingService(), Saga("dated", input=Plain)
+    recorder = RecordingService()
+    saga = Saga("dated", input=Plain)
     saga.pivot("book", recorder.step("book", Dated).bind(Dated)(day=saga.input.amount))
     failure = recorder.play(saga, Plain(0)).failure
     assert failure.reason == "UNREADABLE_PAYLOAD"
@@ -148,7 +153,8 @@ def test_invalid_value_is_rejected_before_the_function_runs():
 
 
 def test_field_that_a_validator_would_change_is_built_before_it_is_read_from_json():
-    recorder, saga = RecordingService(), Saga("fee", input=WithFee)
+    recorder = RecordingService()
+    saga = Saga("fee", input=WithFee)
     saga.pivot("pay", recorder.step("pay", Plain)(Plain(saga.input.amount)))
     for given in (Cli('{"amount": 100}'), Grpcurl('{"amount": 100}'), WithFee(100)):
         recorder.play(saga, given)
@@ -172,8 +178,10 @@ def test_constructor_with_references_is_refused_only_if_its_validator_would_run_
         def __post_init__(self):
             self.currency = self.currency.upper()
 
-    recorder, saga = RecordingService(), Saga("constructor", input=Plain)
-    fee, upper = recorder.step("fee", Fee), recorder.step("upper", Upper)
+    recorder = RecordingService()
+    saga = Saga("constructor", input=Plain)
+    fee = recorder.step("fee", Fee)
+    upper = recorder.step("upper", Upper)
     with pytest.raises(DefinitionError, match=r"a validator sets Fee\.fee"):
         fee(Fee(saga.input.amount))
     saga.read_only("upper", upper(Upper(saga.input.amount, "eur")))
@@ -194,7 +202,8 @@ def test_id_that_a_validator_makes_is_a_computed_default():
             self.fee += 30
             self.reference = self.reference or uuid4().hex
 
-    pay, saga = RecordingService().step("pay", Payment), Saga("payment", input=Plain)
+    pay = RecordingService().step("pay", Payment)
+    saga = Saga("payment", input=Plain)
     with pytest.raises(DefinitionError, match=r"Payment\.reference is computed"):
         saga.pivot("pay", pay.bind(Payment)(amount=1))
     saga.pivot("pay", pay.bind(Payment)(amount=1, reference=saga.key_uuid))
@@ -210,7 +219,8 @@ def test_attribute_that_is_not_a_field_travels_or_is_refused():
             self.amount += self.fee
             self.label = uuid4() if self.amount < 10 else [self.amount]
 
-    recorder, saga = RecordingService(), Saga("attribute", input=Labelled)
+    recorder = RecordingService()
+    saga = Saga("attribute", input=Labelled)
     saga.read_only("show", recorder.step("show", Labelled)(saga.input))
     for given in (Labelled(4, fee=1), Labelled(10)):
         recorder.play(saga, given)
@@ -239,7 +249,8 @@ def test_action_applies_the_rules_that_an_older_class_lacks():
             self.amount += 30
             self.currency = self.currency.upper()
 
-    recorder, saga = RecordingService(), Saga("newer", input=Newer)
+    recorder = RecordingService()
+    saga = Saga("newer", input=Newer)
     saga.pivot("pay", recorder.step("pay", Newer)(saga.input))
     recorder.play(saga, OtherClass(Older(100, "EUR")))
     assert recorder.calls == [("pay", Newer(100, "EUR"))]
@@ -313,7 +324,8 @@ def test_compensation_never_gets_another_id_than_its_action(monkeypatch):
     def lose_reply(_request):
         raise ConnectionError
 
-    recorder, saga = RecordingService(), Saga("upload", input=Plain)
+    recorder = RecordingService()
+    saga = Saga("upload", input=Plain)
     saga.step(
         "upload", recorder.step("upload", Upload, None, lose_reply, undo=True).bind(Upload)(name=saga.id), retry=ONCE
     )
@@ -342,8 +354,10 @@ async def refund():
     ],
 )
 def test_compensation_that_ran_nothing_is_no_success(mistake, problem):
-    recorder, saga = RecordingService(), Saga("undo", input=Plain)
-    charge, ship = recorder.step("charge", Plain), recorder.step("ship", Plain, None, decline)
+    recorder = RecordingService()
+    saga = Saga("undo", input=Plain)
+    charge = recorder.step("charge", Plain)
+    ship = recorder.step("ship", Plain, None, decline)
 
     @charge.compensate
     async def undo(request, response):
@@ -369,7 +383,8 @@ def test_response_that_cannot_be_encoded_names_its_field():
     class Receipt:
         paid_at: datetime
 
-    recorder, saga = RecordingService(), Saga("receipt", input=Plain, timeout=timedelta(minutes=1))
+    recorder = RecordingService()
+    saga = Saga("receipt", input=Plain, timeout=timedelta(minutes=1))
     pay = recorder.step("pay", Plain, Receipt, Receipt(datetime.fromisoformat("2030-01-01")), undo=True)
     saga.step("pay", pay(saga.input), retry=ONCE)
     failure = recorder.play(saga, Plain(1)).failure
@@ -380,8 +395,10 @@ def test_response_that_cannot_be_encoded_names_its_field():
 
 @pytest.mark.parametrize("checked_first", [False, True])
 def test_check_warns_if_json_would_bypass_a_dataclass_validator(checked_first):
-    recorder, saga = RecordingService(), Saga("dated", input=Dated)
-    check, pay = recorder.step("check", Dated), recorder.step("pay", Plain)
+    recorder = RecordingService()
+    saga = Saga("dated", input=Dated)
+    check = recorder.step("check", Dated)
+    pay = recorder.step("pay", Plain)
     if checked_first:
         saga.read_only("check", check(saga.input))
     saga.read_only("pay", pay(Plain(saga.input.day)))

@@ -70,5 +70,6 @@ def test_at_most_once_step_may_roll_back_on_transient_faults() -> None:
 
 def test_each_run_gets_new_injectors() -> None:
     for case in cases_of(order):
-        first, second = case.troubles(), case.troubles()
+        first = case.troubles()
+        second = case.troubles()
         assert all(trouble not in second for trouble in first)

@@ -54,7 +54,9 @@ def test_another_key_for_a_later_attempt() -> None:
     """S2: the checker reports a later attempt that has another key."""
     made = committed()
     again = calls(("ship", "action", "SUCCEEDED"))[0]
-    again.key, again.order, again.end_order = "saga/ship/other", 100, 101
+    again.key = "saga/ship/other"
+    again.order = 100
+    again.end_order = 101
     assert "S2" in complaints([*made, again], COMMITTED)[0]
 
 
@@ -63,7 +65,8 @@ def test_two_calls_with_one_key_at_the_same_time() -> None:
     made = committed()
     made[1].end_order = 3
     again = calls(("create_order", "action", "SUCCEEDED"))[0]
-    again.order, again.end_order = 1, 100
+    again.order = 1
+    again.end_order = 100
     made[0].end_order = 5
     assert any("began before" in each for each in complaints([made[0], again, *made[1:]], COMMITTED))
 

@@ -225,7 +225,8 @@ def test_limit_on_combinations_is_reported(capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("gate", ["peek-rejected", "reply-timed-out"])
 def test_declared_branch_after_a_failure_gets_faults(gate):
-    saga, signals = Saga("branch", input=Order, timeout=TIMEOUT), {}
+    saga = Saga("branch", input=Order, timeout=TIMEOUT)
+    signals = {}
     if gate == "peek-rejected":
         first = saga.read_only("peek", look(Ticket()), best_effort=True)
     else:
@@ -238,7 +239,8 @@ def test_declared_branch_after_a_failure_gets_faults(gate):
     def matrix(**options):
         return FaultMatrix(saga, input=Order(), world=office("seat", **options), signals=signals)
 
-    good, undo = matrix(), f"branch/{gate}/standing/compensation/reply-lost"
+    good = matrix()
+    undo = f"branch/{gate}/standing/compensation/reply-lost"
     assert_pass(good, undo, f"branch/{gate}/standing-compensated/apologise/action/reply-lost")
     assert good.not_run() == ()
     assert good.limits_reached() == ()

@@ -50,7 +50,8 @@ class Client:
         pass
 
     def __init__(self):
-        self.charges, self.balance = Charges(), Money(1)
+        self.charges = Charges()
+        self.balance = Money(1)
         self.v1 = SimpleNamespace(charges=self.charges)
 
     @property

@@ -166,7 +166,8 @@ class RestoringOffice(Office):
 
     def handler(self, lock):
         async def handle(order):
-            step, values = current_step(), self.storage.values
+            step = current_step()
+            values = self.storage.values
             if step.action_key:
                 values["free"] = values[step.action_key]
             else:
@@ -298,7 +299,8 @@ def test_wrong_arguments_are_refused(sagas, inputs, message):
 class PostgresOffice(Office):
     def __init__(self, engine, suffix):
         super().__init__()
-        self.engine, self.suffix = engine, suffix
+        self.engine = engine
+        self.suffix = suffix
 
     def handler(self, lock):
         async def handle(order):

@@ -28,7 +28,8 @@ class Registrar:
     """Registers a domain once for each name in a request's path."""
 
     def __init__(self, service):
-        self.service, self.domains = service, set()
+        self.service = service
+        self.domains = set()
 
     def serve(self, request):
         (self.domains.add if request.method == "PUT" else self.domains.discard)(request.url.path)
@@ -42,7 +43,8 @@ class Registrar:
 
 
 def matrix_of(*, suffix=str, gone=lambda response: response.json()["error"] == "no_such_domain"):
-    sites, worlds = Service("registrar.Sites", guarantee=Guarantee.KEY), []
+    sites = Service("registrar.Sites", guarantee=Guarantee.KEY)
+    worlds = []
 
     def serve(request):
         return worlds[-1].serve(request)
@@ -90,7 +92,8 @@ def test_handler_may_wait_for_a_lease_on_the_real_clock(monkeypatch, lease_s, ex
     if not expires:
         monkeypatch.setattr(case_runner, "REAL_WAITS_S", (0.01,))
     monkeypatch.setattr(case_runner, "_waited_in_vain", set())
-    sites, leases = Service("registrar.Sites", guarantee=Guarantee.KEY), []
+    sites = Service("registrar.Sites", guarantee=Guarantee.KEY)
+    leases = []
 
     @sites.step
     async def register(site: Site) -> None:
@@ -125,7 +128,8 @@ def test_outage_of_an_hour_takes_few_attempts(correct, fault):
 
 def test_report_folds_identical_attempts(correct):
     result = correct.run("launch/register/action/request-always-lost")
-    attempts, report = result.timeline.count("call    register/action"), result.told()
+    attempts = result.timeline.count("call    register/action")
+    report = result.told()
     assert attempts > 10
     assert report.count("call    register/action") <= 3
     assert f"call    register/action #{attempts} " in report
@@ -134,7 +138,8 @@ def test_report_folds_identical_attempts(correct):
 
 @pytest.mark.parametrize(("delay_s", "is_checked_early"), [(1, True), (200, False)])
 def test_case_waits_for_late_work_only_while_a_timer_is_set(delay_s, is_checked_early):
-    sites, events = Service("registrar.News"), []
+    sites = Service("registrar.News")
+    events = []
 
     @sites.step
     async def announce(site: Site) -> None:

@@ -16,7 +16,8 @@ from tests.support.faults.shop_world import TEAPOT, ShopWorld
 if TYPE_CHECKING:
     from typing import Self
 
-SHOP, PLANTED = "tests.support.faults.shop_world:ORDER", "tests.sdk.testing.matrix.faulty_shops:WITHOUT_BARRIER"
+SHOP = "tests.support.faults.shop_world:ORDER"
+PLANTED = "tests.sdk.testing.matrix.faulty_shops:WITHOUT_BARRIER"
 
 
 class NoWorld(ShopWorld):

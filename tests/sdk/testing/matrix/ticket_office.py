@@ -81,7 +81,8 @@ async def drive_async(operations, delay_s):
 
 
 def service_of(handle, undo=None):
-    service, undo = Service("races.Office"), undo or handle
+    service = Service("races.Office")
+    undo = undo or handle
     if inspect.iscoroutinefunction(handle):
 
         async def sell(order: Order) -> None:
@@ -111,7 +112,9 @@ class Office:
     """A world. `lock` is "shared", "per replica" or "none"."""
 
     def __init__(self, lock="none", *, delay_s=0):
-        self.storage, self.kind, self.delay_s = Storage(), lock, delay_s
+        self.storage = Storage()
+        self.kind = lock
+        self.delay_s = delay_s
         self.shared = self.new_lock()
 
     new_lock = asyncio.Lock
@@ -172,7 +175,8 @@ class SqliteOffice(Office):
 
     def __init__(self, path, begin):
         super().__init__()
-        self.path, self.begin = path, begin
+        self.path = path
+        self.begin = begin
         with closing(self.connect()) as db:
             db.executescript(f"CREATE TABLE t (key PRIMARY KEY, value); INSERT INTO t VALUES ('free', {SEATS})")
 

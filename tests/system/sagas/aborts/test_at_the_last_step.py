@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow, pytest.mark.repeat_tier("exhaustive")]
 
-RUNS, AT_ONCE = 100, 10
+RUNS = 100
+AT_ONCE = 10
 """On each database."""
 
 SOON_S = 0.03
@@ -47,7 +48,9 @@ async def accepted(handle: SagaHandle[None]) -> bool:
 
 async def race(system: ProxiedSystem, saga_id: str, offset_s: float) -> bool:
     """Abort at an offset from the last step's end, and check the result."""
-    loop, ends, asked = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ends = asyncio.Event()
+    asked = asyncio.Event()
     system.participant.plan[f"{saga_id}/b/action"] = [Reply(until=ends)]
     handle = await system.start(definition(), saga_id)
     await eventually(

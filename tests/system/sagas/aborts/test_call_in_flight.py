@@ -20,7 +20,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
-COMPENSATED, COMPENSATING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATING
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
+COMPENSATING = saga_pb2.Saga.STATE_COMPENSATING
 GRACE_S = 0.5
 SOON_S = 10.0
 """Much longer than the grace period, and half of the call's timeout."""
@@ -54,7 +55,8 @@ async def begin_to_roll_back(system: ProxiedSystem, how: str, until: asyncio.Eve
 @pytest.mark.parametrize("landing", [OK, REFUSE, FAIL], ids=["succeeds", "refused", "lost"])
 async def test_compensations_wait_for_in_flight_call(new_system: NewSystem, how: str, landing: Reply) -> None:
     """S4, S5, S10: the call is then compensated if it may have run, and never retried."""
-    lands, refused = asyncio.Event(), asyncio.Event()
+    lands = asyncio.Event()
+    refused = asyncio.Event()
     async with new_system(abort_grace_s=20) as system:
         system.participant.does("b/action", replace(landing, until=lands))
         await begin_to_roll_back(system, how, refused)

@@ -111,7 +111,8 @@ async def test_an_abort_between_the_decision_and_its_write(timeline_ledger: str)
 async def test_either_abort_or_pivot_wins(timeline_ledger: str, *, abort_first: bool) -> None:
     """S6, S10: a repeated abort gets the same result."""
     ledger = CountingLedger(dialect_of(timeline_ledger))
-    called, answered = asyncio.Event(), asyncio.Event()
+    called = asyncio.Event()
+    answered = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
         if (request.step, request.direction) == ("a", "ACTION"):

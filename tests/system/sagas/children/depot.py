@@ -44,7 +44,10 @@ class Depot:
 
     def __init__(self, committed=(), compensated=()):
         self.expected = {True: Counter(committed), False: Counter(compensated)}
-        self.counts, self.letters, self.keys, self.cancelled = Counter(), {}, set(), set()
+        self.counts = Counter()
+        self.letters = {}
+        self.keys = set()
+        self.cancelled = set()
         self.is_frozen = False
 
     def apply(self, effect, amount=1):
@@ -119,5 +122,6 @@ order = Saga("order", input=Order)
 ship = order.for_each("ship", order.input.parcels, shipment, compensation=parcel_return)
 order.on_dead_letter(Depot.page, retry=BRIEF)
 
-OSLO, ROME = Parcel("Oslo"), Parcel("Rome")
+OSLO = Parcel("Oslo")
+ROME = Parcel("Rome")
 TWO_PARCELS = Order(OSLO, [OSLO, ROME])

@@ -13,7 +13,9 @@ from amends.testing import OperatorRequiredError, Rehearsal, run
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 
-MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+MINUTE = timedelta(minutes=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 service = Service("children.DryRun", barrier=False)
 
 

@@ -39,7 +39,8 @@ def family(generations, width):
     saga = Saga("leaf", input=Job)
     saga.retriable("work", work(saga.input))
     for generation in range(generations):
-        child, saga = saga, Saga(f"generation-{generation}", input=Job)
+        child = saga
+        saga = Saga(f"generation-{generation}", input=Job)
         for index in range(width):
             saga.retriable(f"child_{index}", child(saga.input))
     return saga
@@ -80,7 +81,8 @@ def test_a_descendant_on_several_paths_is_explained_once():
     sagas = [Saga("leaf", input=Empty)]
     sagas[0].sleep("rest", timedelta(seconds=1))
     for generation in range(3):
-        below, sagas = sagas, [Saga(f"{name}{generation}", input=Empty) for name in "ab"]
+        below = sagas
+        sagas = [Saga(f"{name}{generation}", input=Empty) for name in "ab"]
         for saga in sagas:
             for child in below:
                 saga.read_only(child.name, child(Empty()))
@@ -109,7 +111,8 @@ def leaf_with_unused_file(size_bytes):
 @pytest.mark.exhaustive
 def test_json_definitions_that_name_each_other_are_refused_by_the_limit(tmp_path):
     leaf = family(0, 0).definition()
-    leaf.name, leaf.input_type = "g0", "google.protobuf.Empty"
+    leaf.name = "g0"
+    leaf.input_type = "google.protobuf.Empty"
     leaf.steps[0].action.ClearField("request")
     leaf.steps[0].action.request.bindings.add(target="name", saga=pb.SAGA_FIELD_SAGA_ID)
     definitions = [leaf, *(by_name(f"g{number + 1}", f"g{number}", 3) for number in range(8))]

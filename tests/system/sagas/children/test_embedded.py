@@ -16,7 +16,8 @@ TIMEOUT = timedelta(seconds=60)
 
 
 def test_children_continue_after_a_restart(tmp_path):
-    url, depot = f"sqlite:///{tmp_path / 'sagas.db'}", Depot()
+    url = f"sqlite:///{tmp_path / 'sagas.db'}"
+    depot = Depot()
     with amends.embedded_sync(url, services=[depot]) as sagas:
         handle = sagas.start(order, TWO_PARCELS, saga_id="o")
         handle.child(ship, 0, timeout=TIMEOUT).signal(delivered, Delivery())
@@ -47,7 +48,8 @@ def test_an_open_saga_calls_its_handler(tmp_path):
 
 @pytest.mark.parametrize(("days", "is_warned"), [(80, True), (81, False)])
 def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, is_warned):
-    leg, tour = Saga("long-leg", input=Parcel, timeout=timedelta(days=40)), Saga("long-tour", input=Parcel)
+    leg = Saga("long-leg", input=Parcel, timeout=timedelta(days=40))
+    tour = Saga("long-tour", input=Parcel)
     leg.sleep("travel", timedelta(days=39))
     for name in ("out", "back"):
         tour.retriable(name, leg(tour.input))
@@ -65,7 +67,8 @@ def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, i
 @pytest.mark.slow
 def test_deleted_family_runs_again_with_new_children(tmp_path):
     """S9."""
-    settings, starts = {"retention_s": 2, "delete_after_s": 2.5, "sweep_interval_s": 0.1}, []
+    settings = {"retention_s": 2, "delete_after_s": 2.5, "sweep_interval_s": 0.1}
+    starts = []
     with amends.embedded_sync(f"sqlite:///{tmp_path / 'sagas.db'}", services=[Depot()], settings=settings) as sagas:
         for _ in range(2):
             handle = sagas.start(order, TWO_PARCELS, saga_id="o")

@@ -129,10 +129,8 @@ def test_a_child_must_call_the_handler_that_it_inherits(monkeypatch):
     outer = Saga("outer", input=Parcel)
     outer.retriable("inner", inner(outer.input))
     outer.on_dead_letter(Depot.page)
-    matrix, case = (
-        FaultMatrix(outer, input=OSLO, world=world(["told Oslo"])),
-        "outer/inner~tell/action/refused-until-parked",
-    )
+    matrix = FaultMatrix(outer, input=OSLO, world=world(["told Oslo"]))
+    case = "outer/inner~tell/action/refused-until-parked"
     assert matrix.run(case).consistent
     monkeypatch.setattr(starter, "with_links", lambda saga, parent, *_: children.with_links(saga, parent))
     assert any(each.endswith("~inner has 1 dead letters and sent 0 notices") for each in matrix.run(case).findings)

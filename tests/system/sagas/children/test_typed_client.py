@@ -87,7 +87,8 @@ async def test_a_parent_reads_the_output_of_its_child(rehearsal, depot):
 
 @with_depot
 async def test_the_default_timeout_allows_for_children_that_run_in_rounds(rehearsal, depot):
-    leg, parent = Saga("leg", input=Parcel), Saga("parent", input=Order)
+    leg = Saga("leg", input=Parcel)
+    parent = Saga("parent", input=Order)
     leg.sleep("travel", 50 * MINUTE)
     leg.retriable("tell", Depot.tell(leg.input))
     parent.for_each("legs", parent.input.parcels, leg, kind="retriable", concurrency=1)
@@ -109,7 +110,8 @@ async def test_a_read_only_step_cannot_have_a_child_that_writes(rehearsal, depot
 @with_depot
 async def test_a_saga_undoes_the_child_that_committed(rehearsal, depot):
     handle = await rehearsal.client.start(order, TWO_PARCELS, saga_id="o")
-    first, second = await handle.child(ship, 0), await rehearsal.client.handle("order", "o").child("ship.1")
+    first = await handle.child(ship, 0)
+    second = await rehearsal.client.handle("order", "o").child("ship.1")
     await first.signal(delivered, Delivery())
     await first.wait()
     rehearsal.kill()
@@ -153,7 +155,8 @@ async def test_a_saga_undoes_an_undo_only_step_and_follows_a_rollback(rehearsal,
 
 
 def offline_booking(on_unknown=None):
-    parent, undo = Saga("parent", input=Parcel), parcel_return(Shipped("Offline", "t"))
+    parent = Saga("parent", input=Parcel)
+    undo = parcel_return(Shipped("Offline", "t"))
     once = Retry(maximum_attempts=1)
     parent.step("book", Depot.book(parent.input), compensation=undo, retry=once, on_unknown=on_unknown)
     return parent
@@ -217,7 +220,8 @@ async def test_a_grpc_method_is_a_handler(rehearsal, depot):
     assert depot.mails == ["mail ops NO_ROUTE"]
 
 
-desk, tickets = Service("children.Desk"), []
+desk = Service("children.Desk")
+tickets = []
 
 
 @dataclass
@@ -276,7 +280,8 @@ async def test_a_notice_may_have_empty_fields(rehearsal, depot):
 @with_depot
 async def test_a_client_driven_saga_calls_its_handler(rehearsal, depot):
     depot.is_frozen = True
-    client, options = rehearsal.client, {"idle_timeout": DAY, "saga_timeout": 366 * DAY, "create": True}
+    client = rehearsal.client
+    options = {"idle_timeout": DAY, "saga_timeout": 366 * DAY, "create": True}
     for block in (
         client.open("a", on_dead_letter=Depot.page),
         client.attach("b", on_dead_letter=Depot.page, **options),
@@ -352,7 +357,8 @@ class Meeting:
 
 @with_depot
 async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
-    saga, began = Saga("meeting", input=Meeting, timeout=3 * DAY), rehearsal.now
+    saga = Saga("meeting", input=Meeting, timeout=3 * DAY)
+    began = rehearsal.now
     with pytest.raises(DefinitionError, match="of type str,"):
         saga.sleep("wrong", until=saga.input.title)
     with pytest.raises(DefinitionError, match="needs a field that is a timedelta"):

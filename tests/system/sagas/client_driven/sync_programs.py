@@ -40,7 +40,8 @@ def forked(work, *args):
 
 def kills(client, folder):
     def order(point):
-        send, requests = Session.send_timed, iter(REQUESTS)
+        send = Session.send_timed
+        requests = iter(REQUESTS)
 
         async def send_or_die(*args):
             request = next(requests, "")

@@ -82,7 +82,8 @@ async def test_slow_code_slow_steps_and_restarts_roll_nothing_back(client, store
 
 @with_store
 async def test_requests_are_retried_while_another_node_holds_the_saga(client, store):
-    submit, is_busy = ClientRunner.submit, cycle([True, False])
+    submit = ClientRunner.submit
+    is_busy = cycle([True, False])
 
     async def sometimes_busy(*args):
         if next(is_busy):

@@ -142,7 +142,9 @@ class Jobs:
     """An outside service that the client calls in an effect. With `by_key`, it deduplicates by the key."""
 
     def __init__(self, store, *, by_key):
-        self.store, self.by_key, self.count = store, by_key, 0
+        self.store = store
+        self.by_key = by_key
+        self.count = 0
 
     def effect(self, saga):
         undo = drop(Receipt(saga.action_key)) if self.by_key else drop
@@ -175,7 +177,8 @@ class Jobs:
 @with_store
 async def test_rejection_of_a_repeated_effect_does_not_erase_the_first_attempt(client, store):
     """S4."""
-    jobs, fallbacks = Jobs(store, by_key=True), []
+    jobs = Jobs(store, by_key=True)
+    fallbacks = []
     await jobs.die_after_posting(client)
 
     async def body(saga):
@@ -226,7 +229,8 @@ async def test_overlapping_runs_leave_one_job_or_none(client, store, by_key, fir
     told = await asyncio.gather(first, second, return_exceptions=True)
     await asyncio.sleep(100)
 
-    saga, commits = await client.get("s"), by_key and not second_refused
+    saga = await client.get("s")
+    commits = by_key and not second_refused
     assert saga.state == (Saga.STATE_COMMITTED if commits else Saga.STATE_COMPENSATED)
     assert store.names("s") == ["job"] * commits
     assert not saga.attention_required
@@ -266,7 +270,8 @@ async def test_block_that_contradicts_its_recorded_outcome_rolls_back(client, st
 @with_store
 async def test_cancellation_around_a_block_needs_no_operator(client, store, latency_s, moment, caught):
     """The task is cancelled during each leg of the announcement and of the report."""
-    jobs, requests = Jobs(store, by_key=False), (pb.AnnounceStepRequest, pb.ReportStepRequest)
+    jobs = Jobs(store, by_key=False)
+    requests = (pb.AnnounceStepRequest, pb.ReportStepRequest)
 
     with delayed(requests, before_s=latency_s, after_s=latency_s), suppress(TimeoutError):
         async with client.open("s") as saga:

@@ -321,7 +321,8 @@ async def test_stopping_node_hands_a_waiting_request_to_its_successor(traffic, s
         return saga.outcome
 
     async with in_process_coordinator(tmp_path, stop_grace_s=5) as node:
-        server, client = serving(steps, node), SagaClient(node.address, unavailable_timeout=timedelta(minutes=1))
+        server = serving(steps, node)
+        client = SagaClient(node.address, unavailable_timeout=timedelta(minutes=1))
         await server.__aenter__()
         driving = asyncio.create_task(drive(await streaming(await client.__aenter__())))
         await eventually(lambda: traffic.transfers, what="the step is on the stream")

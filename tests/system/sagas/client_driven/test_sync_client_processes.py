@@ -39,7 +39,8 @@ async def run_program(name, store, folder):
 @pytest.mark.crash
 async def test_client_is_killed_at_every_point(store, tmp_path):
     """S3, S4, L1: a five-step saga ends with all of its effects or none, without an operator."""
-    client, killed = store.coordinator.client, set()
+    client = store.coordinator.client
+    killed = set()
 
     async def kill_client(item):
         point, pid = current_step().saga_id.split(".")
@@ -51,7 +52,8 @@ async def test_client_is_killed_at_every_point(store, tmp_path):
     await run_program("kills", store, tmp_path)
     ends = {}
     async for saga in client.list():
-        end, hotel = await client.handle("any", saga.saga_id).wait(), tmp_path / saga.saga_id
+        end = await client.handle("any", saga.saga_id).wait()
+        hotel = tmp_path / saga.saga_id
         if hotel.exists() and hotel.read_text() not in store.undone:
             store.apply(hotel.read_text(), "hotel")
         await store.check(end)

@@ -20,8 +20,10 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.scenario
 
-CONTINUE, HALT = CompensationFailurePolicy.CONTINUE, CompensationFailurePolicy.HALT
-COMPENSATED, FAILED = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATION_FAILED
+CONTINUE = CompensationFailurePolicy.CONTINUE
+HALT = CompensationFailurePolicy.HALT
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
+FAILED = saga_pb2.Saga.STATE_COMPENSATION_FAILED
 PATIENT = Retry(
     initial_delay=timedelta(milliseconds=20),
     maximum_delay=timedelta(milliseconds=160),

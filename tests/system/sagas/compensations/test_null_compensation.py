@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.scenario, pytest.mark.parametrize("database", BARRED, indirect=True)]
 
 COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
-OK, REFUSED = grpc.StatusCode.OK, grpc.StatusCode.FAILED_PRECONDITION
+OK = grpc.StatusCode.OK
+REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 
 
 def undone_by(promise: Promise) -> Timeline:

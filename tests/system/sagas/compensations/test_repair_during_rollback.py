@@ -18,9 +18,11 @@ from timeline.v1.timeline_pb2 import TimelineInput
 
 pytestmark = [pytest.mark.timeline, on_module_loop]
 
-COMPENSATED, COMPENSATING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATING
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
+COMPENSATING = saga_pb2.Saga.STATE_COMPENSATING
 FAILED = saga_pb2.Saga.STATE_COMPENSATION_FAILED
-CONTINUE, HALT = CompensationFailurePolicy.CONTINUE, CompensationFailurePolicy.HALT
+CONTINUE = CompensationFailurePolicy.CONTINUE
+HALT = CompensationFailurePolicy.HALT
 
 
 def definition(policy: CompensationFailurePolicy) -> Timeline:

@@ -35,7 +35,8 @@ pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 
 BOUND = timedelta(seconds=60)
 MANY = 50
-GOOD, REFUSED = ("a", "b", "c"), ("a", "b", "refused")
+GOOD = ("a", "b", "c")
+REFUSED = ("a", "b", "refused")
 
 
 def definition(number: int) -> ScenarioSaga:

@@ -62,12 +62,14 @@ async def test_registrations_are_visible_at_once_on_other_nodes(first, second):
 
 @pytest.mark.slow
 async def test_client_driven_saga_alternates_between_nodes(first, second):
-    servicer, server = NamedSteps(), ParticipantServer("steps", coordinator=first.address, port=0)
+    servicer = NamedSteps()
+    server = ParticipantServer("steps", coordinator=first.address, port=0)
     server.add(servicer)
     await server.start()
     try:
         await server.announced()
-        one, other = await RawClient(first.channel).open(), RawClient(second.channel)
+        one = await RawClient(first.channel).open()
+        other = RawClient(second.channel)
         other.driver = one.driver
         await other.execute("a")
         await asyncio.gather(one.execute("b"), other.execute("b"))
@@ -95,7 +97,8 @@ class CountingSteps(RawSteps):
 
 @pytest.mark.slow
 async def test_capacity_holds_across_nodes(first, second):
-    participant, definition = CountingSteps({"a/action": [Reply(delay_s=0.2)]}), steps("a", attempt_timeout=MINUTE)
+    participant = CountingSteps({"a/action": [Reply(delay_s=0.2)]})
+    definition = steps("a", attempt_timeout=MINUTE)
     async with served(participant):
         request = announcement("raw", participant.address)
         request.instance.capacity = 3
@@ -109,7 +112,8 @@ async def test_capacity_holds_across_nodes(first, second):
 @pytest.mark.timeline
 async def test_node_frozen_inside_a_batch_is_fenced(first, postgres_ledger):
     """S7: the frozen transaction holds the lock that fencing needs."""
-    dialect, thawed = FaultyDialect(postgres_ledger, lease_s=LEASE_S), threading.Event()
+    dialect = FaultyDialect(postgres_ledger, lease_s=LEASE_S)
+    thawed = threading.Event()
     frozen = SqlLedger(dialect, retry_timeout_s=60)
     await frozen.open("frozen", plans=plan_of, lease_s=LEASE_S)
     try:
@@ -141,7 +145,8 @@ async def until_health(node, status):
 async def test_node_is_adopted_after_a_database_outage(first, tmp_path, postgres, postgres_ledger):
     """L1: an outage longer than the lease neither fences a node nor stops failure detection."""
     settings = {"AMENDS_LEASE_TTL_S": str(LEASE_S), "AMENDS_HEARTBEAT_INTERVAL_S": "0.5"}
-    victim, outage = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_ledger, **settings), asyncio.Event()
+    victim = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_ledger, **settings)
+    outage = asyncio.Event()
     definition = steps("a", "b", attempt_timeout=MINUTE)
     async with raw_steps({"a": [Reply(until=outage)], "b": [Reply(delay_s=60), Reply()]}) as participant:
         await first.announce("raw", participant.address)

@@ -187,7 +187,8 @@ async def check_saga_errors(coordinator: InProcessCoordinator, kind: str) -> Non
 
 async def check_definition_error(coordinator: InProcessCoordinator) -> None:
     """Reading the corrupt definition fails, and the others can still be listed."""
-    damaged, an_input = saga_of("content").name, AnyMessage()
+    damaged = saga_of("content").name
+    an_input = AnyMessage()
     an_input.Pack(ScenarioInput())
     for call in (
         coordinator.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name=damaged)),

@@ -38,7 +38,8 @@ class GatedSteps(NamedSteps):
 
     def __init__(self):
         super().__init__()
-        self.gate, self.reserving = asyncio.Event(), asyncio.Event()
+        self.gate = asyncio.Event()
+        self.reserving = asyncio.Event()
 
     async def Do(self, request, context):
         if request.name == "reserve":
@@ -61,7 +62,8 @@ async def node(folder, steps, **settings):
 def database(request, tmp_path):
     """A ledger URL, a function that marks the present, and one that restores the ledger to that mark."""
     if request.param == "sqlite":
-        ledger, backup = tmp_path / "ledger.db", tmp_path / "backup.db"
+        ledger = tmp_path / "ledger.db"
+        backup = tmp_path / "backup.db"
 
         def copy(source, target):
             with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(target)) as new:
@@ -81,7 +83,8 @@ def database(request, tmp_path):
 @pytest.mark.sampled(1)
 async def test_restored_saga_commits_after_the_release(tmp_path, database):
     """Follows the guide. The backup is from before the saga paid and shipped, and its timeout passes under the hold."""
-    (url, mark, restore), steps = database, GatedSteps()
+    url, mark, restore = database
+    steps = GatedSteps()
     order = Saga("order", input=ScenarioInput, timeout=TIMEOUT)
     order.step("reserve", Do(name="reserve")).compensated_by(Undo(name="reserve"), by_key=True)
     order.pivot("pay", Do(name="pay"))
@@ -115,7 +118,9 @@ async def test_restored_saga_commits_after_the_release(tmp_path, database):
 @pytest.mark.parametrize("by_key", [False, True], ids=["not repeatable", "the repeat fails"])
 async def test_rerun_asks_an_operator_about_an_effect_of_the_backup(tmp_path, database, by_key):
     """S4: the saga paid after the backup, so neither the coordinator nor the client's error may roll it back."""
-    (url, mark, restore), steps, report = database, NamedSteps(), UndoRequest(name="wrap")
+    url, mark, restore = database
+    steps = NamedSteps()
+    report = UndoRequest(name="wrap")
 
     async def buy(client, wrap):
         async with client.open("s", resume="rerun") as saga:
@@ -150,7 +155,9 @@ async def test_rerun_asks_an_operator_about_an_effect_of_the_backup(tmp_path, da
 @pytest.mark.exhaustive
 async def test_unreplicated_signal_is_neither_acknowledged_nor_acted_on(tmp_path):
     """S1, S11: the signal's commit waits for a dead standby, and the primary restarts and shows the row."""
-    saga, steps, yes = Saga("order", input=ScenarioInput), NamedSteps(), DoResponse(name="yes")
+    saga = Saga("order", input=ScenarioInput)
+    steps = NamedSteps()
+    yes = DoResponse(name="yes")
     saga.wait_for("approval", DoResponse)
     saga.pivot("pay", Do(name="pay"))
     signal = pb.SignalSagaRequest(saga_id="s", step="approval", payload=packed(yes))

@@ -67,7 +67,9 @@ def trip(version: str, steps: str) -> Saga[ScenarioInput, None]:
     return saga
 
 
-FIRST, LONGER, SHORTER = trip("ABC", "abc"), trip("AXBC", "axbc"), trip("AC", "ac")
+FIRST = trip("ABC", "abc")
+LONGER = trip("AXBC", "axbc")
+SHORTER = trip("AC", "ac")
 FORWARD = ["a/action", "b/action", "c/action"]
 REFUSED_WITHOUT_UNDO = tuple(f"steps[{index}].compensation.method" for index in range(3))
 BACKWARD = [*FORWARD, "b/compensation", "a/compensation"]
@@ -76,7 +78,8 @@ BACKWARD = [*FORWARD, "b/compensation", "a/compensation"]
 @asynccontextmanager
 async def on_stage(data: Path) -> AsyncGenerator[tuple[Process, PerSaga]]:
     """A coordinator as a process, with a participant that outlives it."""
-    process, steps = coordinator(data, AMENDS_PARTICIPANT_LEASE_S="600"), PerSaga()
+    process = coordinator(data, AMENDS_PARTICIPANT_LEASE_S="600")
+    steps = PerSaga()
     async with served(steps):
         await process.start()
         try:

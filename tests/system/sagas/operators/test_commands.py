@@ -261,7 +261,8 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
     async with begun(own_coordinator(tmp_path), saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
         letter = await operator.open_letter("a", "compensation")
         listed = await operator.stub.ListDeadLetters(pb.ListDeadLettersRequest())
-        (one,), (group,) = listed.dead_letters, listed.groups
+        (one,) = listed.dead_letters
+        (group,) = listed.groups
         assert one.dead_letter_id == letter
         assert one.definition_name == "people-cc"
         assert one.method == "scenario.v1.StepService/Undo"

@@ -114,7 +114,8 @@ async def test_one_of_three_instances_works(tmp_path: Path) -> None:
         await coordinator.announce("raw", f"127.0.0.1:{free_port()}", instance_id="down")
         await coordinator.announce("raw", silent, instance_id="silent")
         await coordinator.announce("raw", participant.address, instance_id="works")
-        start, saga = coordinator.client.start, patient_steps("a", "b")
+        start = coordinator.client.start
+        saga = patient_steps("a", "b")
         handles = await asyncio.gather(*(start(saga, ScenarioInput()) for _ in range(10)))
         ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
         assert all(isinstance(end, Committed) for end in ends)

@@ -186,7 +186,8 @@ async def test_compensation_waits_until_participant_serves_method_again(tmp_path
         while "doesn't serve" not in (await coordinator.client.get("s")).intents[-1].last_error:
             await pause()
         assert not other.seen
-        lost, raw.plan = len(raw.calls("a/compensation")), {}
+        lost = len(raw.calls("a/compensation"))
+        raw.plan = {}
         await coordinator.announce("raw", raw.address, services=[OTHER, SERVICE])
         assert isinstance(await handle.wait(BOUND), Compensated)
     assert len(raw.calls("a/compensation")) == lost + 1

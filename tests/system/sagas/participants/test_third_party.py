@@ -96,7 +96,8 @@ async def test_compensation_that_finds_nothing_is_unproven(tmp_path: Path) -> No
         handle = await coordinator.client.start(charging("down", "good", "down"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
         saga = await handle.get()
-        first, second = company.charge("s", "charge1"), company.charge("s", "charge2")
+        first = company.charge("s", "charge1")
+        second = company.charge("s", "charge2")
     undo = next(
         each for each in saga.intents if (each.step, each.direction) == ("charge2", saga_pb2.DIRECTION_COMPENSATION)
     )

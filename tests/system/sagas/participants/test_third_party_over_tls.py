@@ -70,7 +70,9 @@ async def once(handle: SagaHandle[None], holds: Callable[[saga_pb2.Intent], bool
 async def test_rotated_ca_and_token_are_used_and_never_leaked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    right, wrong, secrets = Authority(tmp_path / "right"), Authority(tmp_path / "wrong"), tmp_path / "secrets"
+    right = Authority(tmp_path / "right")
+    wrong = Authority(tmp_path / "wrong")
+    secrets = tmp_path / "secrets"
     certificate, key = right.issue("server")
     secrets.mkdir()
     for file in right.issue("shop"):

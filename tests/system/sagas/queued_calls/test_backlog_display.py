@@ -17,7 +17,8 @@ from tests.support.scenarios.backlog import HEAD, MAIL, METHOD, TAIL, backlog
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
-RATE, SLOT = "waits for the rate limit for test.Mail", f"waits for a slot for {METHOD} at mail"
+RATE = "waits for the rate limit for test.Mail"
+SLOT = f"waits for a slot for {METHOD} at mail"
 MISLEADING = re.compile(r"next attempt|attempt 0|#0|retrying step|is in progress", re.IGNORECASE)
 
 

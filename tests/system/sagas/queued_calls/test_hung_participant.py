@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
-QUEUED, FEW = int(os.environ.get("SAGAS", "1500")), 300
+QUEUED = int(os.environ.get("SAGAS", "1500"))
+FEW = 300
 """Set SAGAS=5000 for a longer run with the same memory bound."""
 
 ROOM = 200
@@ -42,7 +43,8 @@ TASKS_OF_ONE = 10
 """An upper bound for a saga's driver, its call and gRPC's tasks at both ends."""
 
 BOUND_S = 120.0
-SLACK, SLACK_S = 4, 0.05
+SLACK = 4
+SLACK_S = 0.05
 """Tolerates a busy machine, but not a wait for the hung participant."""
 
 
@@ -94,7 +96,8 @@ async def watched() -> AsyncGenerator[Peaks]:
 
 async def queue_up(coordinator: InProcessCoordinator, count: int) -> None:
     """Start sagas of the participant that doesn't answer."""
-    saga, numbers = at("hung"), iter(range(count))
+    saga = at("hung")
+    numbers = iter(range(count))
 
     async def start() -> None:
         for number in numbers:
@@ -105,7 +108,9 @@ async def queue_up(coordinator: InProcessCoordinator, count: int) -> None:
 
 async def latencies(coordinator: InProcessCoordinator, prefix: str) -> list[float]:
     """How long sagas of another participant take, one after the other, in seconds."""
-    saga, loop, times = at("quick"), asyncio.get_running_loop(), list[float]()
+    saga = at("quick")
+    loop = asyncio.get_running_loop()
+    times = list[float]()
     for number in range(OTHERS):
         begun_s = loop.time()
         await coordinator.client.run(saga, ScenarioInput(), saga_id=f"{prefix}-{number}")
@@ -143,7 +148,8 @@ async def test_hung_participant_does_not_delay_other_sagas(tmp_path: Path, how: 
         announced.instance.capacity = 10 if how == "full" else 0
         await coordinator.registry.RegisterParticipant(announced)
         before = await latencies(coordinator, "before")
-        base_tasks, base_mib = len(asyncio.all_tasks()), resident_mib()
+        base_tasks = len(asyncio.all_tasks())
+        base_mib = resident_mib()
 
         async with watched() as most:
             await queue_up(coordinator, count)

@@ -129,7 +129,8 @@ async def test_kill_leaves_only_the_call_on_the_wire_in_doubt(node, saga, steps,
     One unanswered call uses up the limit. The rate's next turn is a minute away, so no probe is in flight at the kill.
     The participant then restarts with a higher rate.
     """
-    received, expected = [], [(saga_id, step) for saga_id in SAGA_IDS for step in steps]
+    received = []
+    expected = [(saga_id, step) for saga_id in SAGA_IDS for step in steps]
     rates, capacity = ((1 / 60, 50), 0) if limit == "rate" else ((None, None), 1)
     slow, fast = (Post(received, rate).service for rate in rates)
     options = {"port": free_port(), "capacity": capacity}
@@ -147,7 +148,8 @@ async def test_kill_leaves_only_the_call_on_the_wire_in_doubt(node, saga, steps,
             async with asyncio.timeout(BOUND_S):
                 while not (letters := (await client.get("on-the-wire")).dead_letters):
                     await pause()
-            ended, calls = [await client.get(saga_id) for saga_id in SAGA_IDS], await calls_to_post(client)
+            ended = [await client.get(saga_id) for saga_id in SAGA_IDS]
+            calls = await calls_to_post(client)
     assert [letter.reason for letter in letters] == [saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN]
     assert sorted(received) == [("on-the-wire", "send"), *expected]
     assert {saga_pb2.Saga.State.Name(each.state) for each in ended} == {f"STATE_{state}"}
@@ -190,8 +192,10 @@ SLOW_HEALTH = grpc.method_handlers_generic_handler(
 )
 async def test_slow_calls_to_a_users_server_all_run_at_once(tmp_path, server):
     """S13: no recorded attempt waits for a stream or a health check. The server answers once it has all 250 calls."""
-    count, answer = 250, asyncio.Event()
-    steps, saga = RawSteps(plan={"a/action": [Reply(until=answer)]}), Saga("slow", input=ScenarioInput)
+    count = 250
+    answer = asyncio.Event()
+    steps = RawSteps(plan={"a/action": [Reply(until=answer)]})
+    saga = Saga("slow", input=ScenarioInput)
     saga.pivot("a", Do(name="a"), timeout=LONG)
     async with served(steps, **server), in_process_coordinator(tmp_path, connect_gate_s=20) as node:
         await node.announce("own", steps.address)

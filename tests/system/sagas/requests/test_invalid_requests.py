@@ -300,7 +300,8 @@ async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path)
         assert (await coordinator.sagas.StartSaga(request)).started
         saga = (await coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="odd"))).saga
         assert not (await coordinator.sagas.StartSaga(request)).started
-    kept, raw = ScenarioInput(), BytesValue()
+    kept = ScenarioInput()
+    raw = BytesValue()
     if delay == NO_JSON:
         assert saga.input.type_url == f"{anything.type_url}/google.protobuf.BytesValue"
         assert saga.input.Unpack(raw)

@@ -99,7 +99,8 @@ async def test_every_list_has_the_same_limits(tmp_path: Path) -> None:
     """Pages hold 100 unless asked for otherwise and 1,000 at most; anything else is refused with its path."""
     async with in_process_coordinator(tmp_path) as coordinator:
         desk = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
-        sagas, registry = coordinator.sagas, coordinator.registry
+        sagas = coordinator.sagas
+        registry = coordinator.registry
         # Any: every list has its own request.
         lists: list[tuple[Any, Any]] = [
             (sagas.ListSagas, pb.ListSagasRequest),

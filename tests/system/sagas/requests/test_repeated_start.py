@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.scenario
 
-INPUT, OTHER = ScenarioInput(amount=1), ScenarioInput(amount=2)
-GOOD, BAD = patient_steps("a", "b"), patient_steps("a", "no")
+INPUT = ScenarioInput(amount=1)
+OTHER = ScenarioInput(amount=2)
+GOOD = patient_steps("a", "b")
+BAD = patient_steps("a", "no")
 REFUSED = {"no": [Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="card 4111 declined")]}
 
 
@@ -77,7 +79,8 @@ async def test_repeated_start_ignores_default_version_and_labels(ledger_url: str
             await (await client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})).wait()
             for saga, saga_id in ((GOOD, "good"), (BAD, "bad"))
         ]
-        first, calls = await client.get("good"), len(participant.seen)
+        first = await client.get("good")
+        calls = len(participant.seen)
         for saga, saga_id in ((changed("a", "b"), "good"), (changed("a", "no"), "bad")):
             end = await (await client.start(saga, INPUT, saga_id=saga_id, labels={"try": "2"})).wait()
             assert end in ends

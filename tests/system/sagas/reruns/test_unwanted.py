@@ -84,7 +84,8 @@ async def test_every_way_to_read_an_outcome_names_the_rerun(client, cli):
 async def test_a_second_click_is_rerun_only_if_the_filter_names_its_reason(client, cli, in_child):
     saga = order_saga(first=lambda saga: saga.lock("account", saga.input.account), lock_timeout=timedelta(0))
     if in_child:
-        child, saga = saga, Saga("checkout", input=Order)
+        child = saga
+        saga = Saga("checkout", input=Order)
         saga.pivot("order", child(saga.input))
     provider.recover()
     provider.paused.add("reserve")

@@ -139,7 +139,8 @@ def slowly_with_a_lock(saga):
 async def test_reruns_that_share_a_lock_start_one_after_the_other(client, cli, in_child):
     saga = order_saga(first=slowly_with_a_lock, lock_timeout=timedelta(0))
     if in_child:
-        child, saga = saga, Saga("checkout", input=Order)
+        child = saga
+        saga = Saga("checkout", input=Order)
         saga.pivot("order", child(saga.input))
     await roll_back(client, "o-1", "o-2", "o-3", saga=saga)
     provider.recover()

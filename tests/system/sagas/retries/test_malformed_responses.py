@@ -128,7 +128,8 @@ async def test_retry_info_is_obeyed_within_the_policy(on_sqlite: Borrow, delay: 
 
 @pytest.mark.exhaustive
 async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> None:
-    unknown, rejected = ("COMPENSATION_FAILED", "UNKNOWN", "PARKED"), ("COMPENSATED", "REJECTED", "")
+    unknown = ("COMPENSATION_FAILED", "UNKNOWN", "PARKED")
+    rejected = ("COMPENSATED", "REJECTED", "")
     no = (b"grpc-status", b"9")
     html = ((b":status", b"503"), (b"content-type", b"text/html"))
     cases: dict[str, tuple[RawResponse, tuple[str, str, str]]] = {
@@ -179,7 +180,8 @@ async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
             saga = Saga("astray", input=ScenarioInput, timeout=timedelta(seconds=timeout_s))
             saga.step("a", Do(name="a"), retry=SHORT).compensated_by(Undo(name="a"))
             handle = await coordinator.client.start(saga, ScenarioInput())
-            end, found = await handle.wait(BOUND), await handle.get()
+            end = await handle.wait(BOUND)
+            found = await handle.get()
             if outcomes(found):
                 break
     assert isinstance(end, Compensated)

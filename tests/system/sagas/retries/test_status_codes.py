@@ -45,7 +45,8 @@ async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path, connect_gate_s=20) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
-    rejected, unknown = ("COMPENSATED", "REJECTED", ""), ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
+    rejected = ("COMPENSATED", "REJECTED", "")
+    unknown = ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
     expected = {code.name.lower(): (rejected, {"REJECTED"}, 1) for code in REFUSALS}
     expected |= {code.name.lower(): (rejected, {"WIRING_FAULT"}, 2) for code in WIRING}
     told = {name: (short(saga), outcomes(saga), len(steps.calls(f"{name}/action"))) for name, saga in found.items()}
@@ -116,7 +117,8 @@ async def test_timed_out_action_parks_if_compensation_needs_its_response(tmp_pat
 
 async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> None:
     """S4."""
-    lost, no = Reply(code=Code.UNAVAILABLE), Reply(code=Code.FAILED_PRECONDITION, text="no")
+    lost = Reply(code=Code.UNAVAILABLE)
+    no = Reply(code=Code.FAILED_PRECONDITION, text="no")
     sealed = Reply(code=Code.FAILED_PRECONDITION, text="no", trailers=(("amends-sealed", "1"),))
     plan = {"sealed": [lost, sealed], "unsealed": [lost, no], "sealed_later": [lost, no, sealed]}
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:

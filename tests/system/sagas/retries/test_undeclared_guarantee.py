@@ -36,7 +36,8 @@ async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, 
         saga.step(name, Do(name=name), guarantee=guarantee).compensated_by(Undo(name=name), retry=QUICK)
     async with raw_steps(replies) as participant, in_process_coordinator(tmp_path) as coordinator:
         if static:
-            connection, files = pb.StaticConnection(target=participant.address), files_of(scenario_pb2.DESCRIPTOR)
+            connection = pb.StaticConnection(target=participant.address)
+            files = files_of(scenario_pb2.DESCRIPTOR)
             request = pb.RegisterParticipantRequest(name="steps", connection=connection, descriptors=files)
             await coordinator.registry.RegisterParticipant(request)
         else:

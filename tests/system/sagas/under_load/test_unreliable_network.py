@@ -153,7 +153,8 @@ async def test_network_faults_keep_every_promise(ledger_url: str, tmp_path: Path
     lives = [SagaRun(f"s-{number}", dice.choice(sagas)) for number in range(MANY)]
     async with proxied_system(ledger_url, tmp_path, abort_grace_s=0.2) as system:
         chance = RandomFaults(dice)
-        system.network.chance, system.participant.chance = chance.fate, chance.reply
+        system.network.chance = chance.fate
+        system.participant.chance = chance.reply
         states = await asyncio.gather(*(life.run(system, dice) for life in lives))
         # On a busy machine, the whole burst may time out. More sagas then run alone, until both outcomes have occurred.
         while not {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED} <= set(states):

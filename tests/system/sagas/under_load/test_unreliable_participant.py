@@ -211,6 +211,7 @@ def keyed(saga: saga_pb2.Saga, steps: UnreliableSteps) -> None:
     last: dict[str, int] = {}
     for seen in steps.seen:
         if seen.metadata["amends-saga-id"] == saga.saga_id:
-            key, attempt = seen.metadata["idempotency-key"], int(seen.metadata["amends-attempt"])
+            key = seen.metadata["idempotency-key"]
+            attempt = int(seen.metadata["amends-attempt"])
             assert last.get(key, 0) < attempt <= announced[key], f"S1: {key} {attempt}: {saga}"
             last[key] = attempt

@@ -16,8 +16,10 @@ from tests.support.scenarios.raw import GOOD, RawSteps, Reply, Seen
 
 T = TypeVar("T")
 Code = grpc.StatusCode
-DONE, LATER = Reply(), Reply(code=Code.UNAVAILABLE, trailers=(("amends-executed", "no"),))
-NO, NOT_FOUND = Reply(code=Code.FAILED_PRECONDITION, text="no"), Reply(code=Code.NOT_FOUND, text="not here")
+DONE = Reply()
+LATER = Reply(code=Code.UNAVAILABLE, trailers=(("amends-executed", "no"),))
+NO = Reply(code=Code.FAILED_PRECONDITION, text="no")
+NOT_FOUND = Reply(code=Code.NOT_FOUND, text="not here")
 SEAL = (("amends-sealed", "1"),)
 SEALED_NO = Reply(code=Code.FAILED_PRECONDITION, text="no", trailers=SEAL)
 SEALED_NOT_FOUND = Reply(code=Code.NOT_FOUND, text="never", trailers=SEAL)
@@ -94,5 +96,6 @@ class UnreliableSteps(RawSteps):
         return NOT_FOUND
 
     def _pick(self, *choices: tuple[T, int]) -> T:
-        values, weights = [value for value, _ in choices], [weight for _, weight in choices]
+        values = [value for value, _ in choices]
+        weights = [weight for _, weight in choices]
         return self.chance.choices(values, weights)[0]

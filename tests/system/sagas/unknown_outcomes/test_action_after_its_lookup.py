@@ -17,7 +17,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.timeline, on_module_loop, pytest.mark.slow]
 
-COMPENSATED, RUNNING = saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_RUNNING
+COMPENSATED = saga_pb2.Saga.STATE_COMPENSATED
+RUNNING = saga_pb2.Saga.STATE_RUNNING
 
 
 def undoable_late(promise: Promise) -> Timeline:

@@ -191,9 +191,11 @@ def _row_order(intent: IntentKey) -> tuple[Hashable, ...]:
 def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
     step = plan.by_name[intent.step]
     call = step.call(intent.direction)
-    is_open, pending = intent.state in OPEN_STATES, intent.state is IntentState.PENDING
+    is_open = intent.state in OPEN_STATES
+    pending = intent.state is IntentState.PENDING
     is_silent = step.item_of is not None and intent.state is IntentState.FAILED and unanswered(intent)
-    window_us, total_us = call.idempotency_window_us, call.retry.total_timeout_us
+    window_us = call.idempotency_window_us
+    total_us = call.retry.total_timeout_us
     started = 0
     if intent.in_flight or (is_open and step.settle_delay_us is not None):
         started = max(intent.attempt_start_time - now, -_oldest(step, intent.direction))

@@ -38,7 +38,8 @@ from tests.support.core.sagas import SECOND, pivot, read, retriable, retry, saga
 from tests.verification.model.explore import queueing
 from tests.verification.model.explore.explorer import Findings
 
-IDLE_US, EFFECT_US = 8 * SECOND, 20 * SECOND
+IDLE_US = 8 * SECOND
+EFFECT_US = 20 * SECOND
 UNDO = Direction.COMPENSATION
 ONE_ATTEMPT = retry(total_s=0.001, refusals=1)
 STEPS = {
@@ -104,7 +105,8 @@ class State(NamedTuple):
     queue_violations: tuple = ()  # of the decision that led here
 
     def key(self):
-        saga, session = self.saga, self.saga.client
+        saga = self.saga
+        session = self.saga.client
         return (
             (saga.state, saga.abort_requested, session.driver, session.committing, self.faults_left, self.depends),
             saga.due_time and max(0, saga.due_time - self.at.now),
@@ -119,7 +121,9 @@ class State(NamedTuple):
 def explore_client(scenario):
     """Search breadth first, and stop at the first transition that breaks a promise."""
     queue = deque([first_state(scenario, timeout_us=100 * SECOND)])
-    seen, decisions, broken = {queue[0].key()}, 0, []
+    seen = {queue[0].key()}
+    decisions = 0
+    broken = []
     while queue and not broken:
         state = queue.popleft()
         for event, sender, after in moves(scenario, state):
@@ -161,7 +165,8 @@ def _client_moves(scenario, state):
         request_id = f"r{driver}" * scenario.request_ids
         requests = [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS)), (1, Commit(driver, unproven=True))]
         for number, letter in enumerate(scenario.shape[: len(saga.plan.added) + 1]):
-            name, (role, plan) = f"s{number}", STEPS[letter]
+            name = f"s{number}"
+            role, plan = STEPS[letter]
             added = AddedStep(name=name, role=role, template=saga_of(plan).plan, effect_timeout_us=EFFECT_US)
             requests.append((0, AddStep(driver, added, request_id)))
             if role is not StepRole.EFFECT or name not in saga.plan.added:
@@ -195,7 +200,8 @@ def _note_performer(state, event, sender):
 
 
 def _effect_violations(before, after, event, sender):
-    saga, request = after.saga, getattr(event, "request", None)
+    saga = after.saga
+    request = getattr(event, "request", None)
     for name, driver in after.performers:
         if saga.intent(name, ACTION).state == "REJECTED":
             yield f"S4: the attempt of driver {driver} at {name} was erased"
@@ -215,7 +221,8 @@ def _effect_violations(before, after, event, sender):
 
 
 def _other_moves(state):
-    saga, at = state.saga, state.at
+    saga = state.saga
+    at = state.at
     yield 0, "abort"
     yield 1, Terminate(at=at, reason="")
     yield 1, Adopted(EventContext(at.now + IDLE_US + SECOND, f"{at.node}+"))
@@ -241,7 +248,8 @@ def _other_moves(state):
 
 def _queue_moves(state):
     """Yield the turn-aways, and the later wake-up that the due time of a queued call hides."""
-    saga, at = state.saga, state.at
+    saga = state.saga
+    at = state.at
     for call in saga.pending:
         if call.in_flight and call.method:
             yield 0, AttemptEnded(at, *call.key, call.attempt, queueing.TURNED_AWAY)
@@ -278,7 +286,8 @@ def _decisions(scenario, before, event):
 
 
 def saga_violations(before, after, event):
-    saga, request = after.saga, getattr(event, "request", None)
+    saga = after.saga
+    request = getattr(event, "request", None)
     commits = saga.client.committing and not before.client.committing
     yield from after.queue_violations
     if before.state.ended and saga.state is not before.state:
@@ -310,7 +319,8 @@ def saga_violations(before, after, event):
 
 
 def _client_violations(before, after, event):
-    saga, request = after.saga, getattr(event, "request", None)
+    saga = after.saga
+    request = getattr(event, "request", None)
     if saga.failure and not before.failure:
         calling = any(intent.method for intent in before.pending)
         if saga.failure.reason == "IDLE_TIMEOUT" and (calling or not isinstance(event, Woken)):
@@ -339,7 +349,9 @@ def _step_violations(before, after, event):
     saga = after.saga
     passable = ("done",) if saga.plan.failure_policy is FailurePolicy.HALT else ("done", "parked")
     for name, plan in saga.plan.by_name.items():
-        action, undo, state = saga.intent(name, ACTION), saga.intent(name, UNDO), _undo_state(saga, name)
+        action = saga.intent(name, ACTION)
+        undo = saga.intent(name, UNDO)
+        state = _undo_state(saga, name)
         is_free = all(_undo_state(saga, later) in passable for later, earlier in after.depends if earlier == name)
         is_calling = any(each.in_flight and each.direction is not UNDO for each in saga.intents)
         is_free = is_free and not is_calling

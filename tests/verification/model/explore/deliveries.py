@@ -131,7 +131,10 @@ class State(NamedTuple):
 def explore_deliveries(scenario):
     """Search breadth first, and stop at the first state that breaks a promise."""
     first = _first_state(scenario)
-    queue, seen, decisions, broken = deque([first]), {first.key()}, 0, []
+    queue = deque([first])
+    seen = {first.key()}
+    decisions = 0
+    broken = []
     while queue and not broken:
         state = queue.popleft()
         for cause, after, found in _moves(scenario, state):
@@ -146,7 +149,8 @@ def explore_deliveries(scenario):
 
 def _first_state(scenario):
     if scenario.by_client:
-        saga, parent = client_driven.first_state(client_driven.ClientScenario("", 0), timeout_us=FAR_US).saga, None
+        saga = client_driven.first_state(client_driven.ClientScenario("", 0), timeout_us=FAR_US).saga
+        parent = None
     else:
         saga = new_saga(plan_of(Scenario(shape=scenario.shape, lookup=False, follow_up=scenario.follow_up)))
         parent = replace(model.LINK, is_awaited=scenario.is_awaited)
@@ -191,7 +195,8 @@ def _next_write(state, delivery):
 
 def _events(state):
     """Yield the cost and the event of each timer, crash, answer and report of a grandchild."""
-    saga, at = state.saga, moment(state.now)
+    saga = state.saga
+    at = moment(state.now)
     if saga.due_time is not None:
         yield int(saga.due_time >= FAR_US), Woken(moment(max(state.now, saga.due_time)))
         yield 1, Adopted(at)
@@ -199,7 +204,8 @@ def _events(state):
     for call in saga.intents:
         if call.awaits_child and call.attempts:
             for found in CHILD_STATES:
-                answer, cost = model.result_of(found, call.child_id), int(found.phase is not model.COMMITTED)
+                answer = model.result_of(found, call.child_id)
+                cost = int(found.phase is not model.COMMITTED)
                 if call.in_flight:
                     yield cost * (found != CHILD_STATES[0]), AttemptEnded(at, *call.key, call.attempt, answer)
                 elif call.state == "WAITING":
@@ -222,7 +228,8 @@ def _commands(state):
 
 
 def _requests(scenario, state):
-    at, added = moment(state.now), state.saga.plan.added
+    at = moment(state.now)
+    added = state.saga.plan.added
     yield 0, ClientRequested(at, Commit(1))
     if len(added) < len(scenario.shape):
         role, plan = client_driven.STEPS[scenario.shape[len(added)]]
@@ -239,7 +246,8 @@ def _requests(scenario, state):
 def _decided(state, cause):
     """Decide as a driver does, which runs one delivery at a time."""
     decision = (decide_command if isinstance(cause, Command) else decide)(state.saga, cause)
-    saga, delivery = decision.saga, None if isinstance(cause, Adopted | Delivered) else state.delivery
+    saga = decision.saga
+    delivery = None if isinstance(cause, Adopted | Delivered) else state.delivery
     is_asked = Deliver() in decision.instructions
     if is_asked and delivery is None:
         view = SagaView(saga)
@@ -279,7 +287,8 @@ def _decision_violations(state, is_asked):
 
 
 def _violations(scenario, state):
-    saga, heard = state.saga, state.heard
+    saga = state.saga
+    heard = state.heard
     letters = frozenset(enumerate((each.id for each in saga.dead_letters if scenario.has_handler), start=1))
     if not state.notices <= letters:
         yield "S2: a notice number does not belong to exactly one dead letter"

@@ -112,13 +112,15 @@ class Explorer:
 
     def seen(self, remark: str = "") -> Findings:
         """Return the findings so far, with `remark` appended to each trace."""
-        self.findings.states, self.findings.sagas = len(self._parents), len(self.graph.sagas)
+        self.findings.states = len(self._parents)
+        self.findings.sagas = len(self.graph.sagas)
         self.findings.decisions = self.graph.decisions
         self.findings.broken = [f"{trace}\n{remark}" if remark else trace for trace in self.findings.broken]
         return self.findings
 
     def _next(self, state: State) -> Iterator[tuple[str, State]]:
-        graph, number = self.graph, state[0]
+        graph = self.graph
+        number = state[0]
         facts = graph.facts[number]
         scenario = graph.scenario
         reads_response = scenario.declines or scenario.undoes_by_id
@@ -127,7 +129,8 @@ class Explorer:
         for change in self._changes:
             yield from change(state)
         for place in facts.in_flight:
-            at, participant = place[0] + 1, self._participants[place[0]]
+            at = place[0] + 1
+            participant = self._participants[place[0]]
             changed = participant.announces_barrier(state[at]) or participant.truths[state[at]].old_instance
             for answer, truth in participant.responses(state[at], place[1]):
                 answered = (number, *state[1:at], truth, *state[at + 1 :])

@@ -138,7 +138,9 @@ def _sleep(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
 
 def _sleep_from_data(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
     """A time that is unset or too far ahead fails the step, and a past one ends it. No event moves an end time."""
-    sleep, now, saga = step.form, move.cause.at.now, move.saga
+    sleep = step.form
+    now = move.cause.at.now
+    saga = move.saga
     left_us = LONGEST_SLEEP_US if sleep.read_us is unreadable else sleep.read_us(saga.payloads) - now * sleep.is_until
     before = move.before.intent(step.name, ACTION)
     limit_us = LONGEST_SLEEP_US if saga.plan.is_forward_only(step.name) else FAR_US
@@ -163,7 +165,9 @@ def _sleep_from_data(move: Move, step: StepPlan, action: Intent) -> Iterator[str
 
 
 def _postpones_timeout(move: Move, step: StepPlan, action: Intent, left_us: int) -> Iterator[str]:
-    now, saga, before = move.cause.at.now, move.saga, move.before.intent(step.name, ACTION)
+    now = move.cause.at.now
+    saga = move.saga
+    before = move.before.intent(step.name, ACTION)
     begins = action.state is IntentState.WAITING and (before is None or before.state is not action.state)
     is_in_time = saga.point_of_no_return_passed and now < move.before.deadline_time
     if begins and is_in_time and saga.deadline_time < move.before.deadline_time + left_us:
@@ -172,7 +176,8 @@ def _postpones_timeout(move: Move, step: StepPlan, action: Intent, left_us: int)
 
 def _timer(move: Move, step: StepPlan, action: Intent, expired: IntentState, delay_us: int) -> Iterator[str]:
     """A timer runs once and for its whole time, and its end is no failure."""
-    before, now = move.before.intent(step.name, ACTION), move.cause.at.now
+    before = move.before.intent(step.name, ACTION)
+    now = move.cause.at.now
     end_time = None if before is None else before.next_attempt_time
     expires = action.state is expired and (before is None or before.state is not expired)
     if expires and (end_time is None or now < end_time or action.response is not None):

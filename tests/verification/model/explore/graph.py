@@ -197,7 +197,8 @@ class Graph:
         return self._restored[number]
 
     def _released(self, backup: Saga) -> Iterator[Edge]:
-        label, adopted = "the backup is restored", Adopted(moment(LOST_US))
+        label = "the backup is restored"
+        adopted = Adopted(moment(LOST_US))
         if not restore.must_pause(backup):
             yield Edge(label, self._number(backup, 0), ())
             return
@@ -228,7 +229,8 @@ class Graph:
 
     def healed(self, number: int) -> int | None:
         """Return the next saga if participants always return OK, or None if the saga is at rest."""
-        saga, facts = self.sagas[number], self.facts[number]
+        saga = self.sagas[number]
+        facts = self.facts[number]
         if facts.in_flight:
             return self.answered(number, facts.in_flight[0], OK)[0].target
         if saga.due_time is None:
@@ -309,7 +311,8 @@ class Graph:
         A deferred lookup is an exception, because it no longer holds back the compensations. So is a turn-away whose
         attempt was announced again: that attempt is not yet sent, and is taken back and announced once more.
         """
-        saga, event = move.saga, move.cause
+        saga = move.saga
+        event = move.cause
         if queueing.is_turn_away(event) and saga.intent(event.step, event.direction).in_flight:
             return
         if isinstance(event, AttemptEnded) or (isinstance(event, Woken) and not move.defers_lookup):
@@ -359,13 +362,15 @@ class Graph:
 
     def _probe_earlier_clock(self, saga: Saga) -> None:
         """After a restart with an earlier clock, no call waits for the clock to catch up."""
-        event, label = Adopted(moment(-10 * LONG_US)), "a node with an earlier clock adopts the saga"
+        event = Adopted(moment(-10 * LONG_US))
+        label = "a node with an earlier clock adopts the saga"
         decision = decide(saga, event)
         self._check(Move(saga, event, decision), label, is_command=False)
         if any(i.waiting and i.next_attempt_time > event.at.now + LONG_US for i in decision.saga.intents):
             self.broken.append(("L1: a retry waits for a time of the old clock", label))
         # Only the ends of attempts and the timers are ahead, and later writes have hidden that.
-        event, ahead = Adopted(NOW), replace(saga, intents=IndexedIntents.of(map(_ended_ahead, saga.intents)))
+        event = Adopted(NOW)
+        ahead = replace(saga, intents=IndexedIntents.of(map(_ended_ahead, saga.intents)))
         for intent in decide(ahead, event).saga.intents:
             times = [intent.next_attempt_time]
             if intent.state in OPEN_STATES and intent.attempts:
@@ -493,7 +498,8 @@ class Graph:
         )
 
     def _has_landed(self, saga: Saga, name: StepName) -> bool:
-        step, action = self.plan.by_name[name], saga.intent(name, Direction.ACTION)
+        step = self.plan.by_name[name]
+        action = saga.intent(name, Direction.ACTION)
         if (
             action is None
             or not action.attempts
@@ -527,7 +533,8 @@ def _decision_or_error(saga: Saga, cause: Event | Command) -> Decision | str:
 
 
 def _is_excused(saga: Saga, name: StepName) -> bool:
-    action, compensation = saga.intent(name, Direction.ACTION), saga.intent(name, Direction.COMPENSATION)
+    action = saga.intent(name, Direction.ACTION)
+    compensation = saga.intent(name, Direction.COMPENSATION)
     action = action or saga.intent(declared_name(name), Direction.ACTION)
     if name in saga.plan.fan_outs or (action is not None and (action.bypassed or action.state is IntentState.RESOLVED)):
         return True

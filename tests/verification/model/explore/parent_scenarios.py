@@ -38,7 +38,8 @@ def _alone() -> list[ParentScenario]:
 
 def _several() -> list[ParentScenario]:
     """Children before, after and beside other calls, and in a fan-out."""
-    crashing, outage = replace(ABORTED, crashes=True, ledger_errors=True), replace(ABORTED, outages=True)
+    crashing = replace(ABORTED, crashes=True, ledger_errors=True)
+    outage = replace(ABORTED, outages=True)
     in_order = ("C-C@", "C-O@", "C-C%-O", "C@2")
     others = ("C@%", "C@-P@", "C-C@?", "(C@|C)", "(C@|O@)")
     found = []

@@ -80,7 +80,9 @@ class ParentExplorer:
     def __init__(self, scenario: ParentScenario, *, wanted: str = "") -> None:
         plan = replace(plan_of(scenario), has_default_timeout=scenario.default_timeout)
         plan = count_child_calls(replace(plan, on_compensated=tuple(map(child, plan.on_compensated))))
-        self.graph, self._scenario, self._wanted = Graph(scenario, plan), scenario, wanted
+        self.graph = Graph(scenario, plan)
+        self._scenario = scenario
+        self._wanted = wanted
         calls = {
             (number, direction): call
             for number, step in enumerate(self.graph.steps)
@@ -91,7 +93,8 @@ class ParentExplorer:
         self._is_awaited = [not calls[place].child.detached for place in self._places]
         has_barriers = scenario.guarantee is Guarantee.BARRIER or len(calls) == len(self._places)
         self._is_proven = has_barriers and not (scenario.troubles or scenario.invalid_inputs or scenario.restores)
-        self._result_of, self._violations = cache(model.result_of), cache(self._call_violations)
+        self._result_of = cache(model.result_of)
+        self._violations = cache(self._call_violations)
         self._traces: dict[State, tuple[State | None, str]] = {}
         self._needed_before: defaultdict[State, list[State]] = defaultdict(list)
         self._queue: deque[State] = deque()
@@ -117,7 +120,8 @@ class ParentExplorer:
 
     def _next(self, state: State) -> Iterator[tuple[str, State, bool]]:
         """Yield each transition, and whether a run may need it in order to end. No run may need a fault."""
-        graph, number = self.graph, state.saga
+        graph = self.graph
+        number = state.saga
         for edge in graph.edges(number):
             yield edge.label, self._follow(state, edge), edge.label.startswith(NEEDED_LABELS)
         for edge in graph.restored(number) if self._scenario.restores else ():
@@ -135,8 +139,10 @@ class ParentExplorer:
                 yield from self._reports(state, at)
 
     def _attempts(self, state: State, place: CallKey) -> Iterator[tuple[str, State, bool]]:
-        at, saga = self._places.index(place), self.graph.sagas[state.saga]
-        call, name = state.calls[at], self._name(at)
+        at = self._places.index(place)
+        saga = self.graph.sagas[state.saga]
+        call = state.calls[at]
+        name = self._name(at)
         if call.answer is not None:
             for edge in self.graph.answered(state.saga, place, self._result_of(call.answer)):
                 yield edge.label, self._follow(state.with_call(at, call._replace(answer=None)), edge), True
@@ -153,7 +159,8 @@ class ParentExplorer:
 
     def _child_moves(self, state: State, at: int) -> Iterator[tuple[str, State, bool]]:
         """After a refused input, `_may_take_effect` accounts for a late insert, so the search does not follow it."""
-        call, scenario = state.calls[at], self._scenario
+        call = state.calls[at]
+        scenario = self._scenario
         moves = [(after, True) for after in model.progress(call.child, troubles=scenario.troubles)]
         row = self._row(self.graph.sagas[state.saga], at)
         if call.may_appear and call.answer is not model.INVALID_INPUT and row.attempts[-1].outcome is None:
@@ -172,7 +179,9 @@ class ParentExplorer:
             yield f"{self._name(at)}: the child {after}", moved, is_needed
 
     def _reports(self, state: State, at: int) -> Iterator[tuple[str, State, bool]]:
-        call, place, graph = state.calls[at], self._places[at], self.graph
+        call = state.calls[at]
+        place = self._places[at]
+        graph = self.graph
         if call.owes_report:
             delivered = state.with_call(at, call._replace(reported=call.child.status))
             edges = graph.reported(state.saga, place, self._result_of(call.child))
@@ -213,7 +222,8 @@ class ParentExplorer:
             self._report("S4: marked unproven although every outcome is known", state, "")
 
     def _call_violations(self, number: int, at: int, call: Call) -> tuple[str, ...]:
-        saga, step = self.graph.sagas[number], self.graph.steps[self._places[at][0]]
+        saga = self.graph.sagas[number]
+        step = self.graph.steps[self._places[at][0]]
         row = self._row(saga, at)
         if row is None or row.state is IntentState.RESOLVED:
             return ()

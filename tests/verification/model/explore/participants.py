@@ -343,14 +343,17 @@ class Participant:
             yield DECLINED, truth._replace(memory=Memory.DECLINED) if seals or self.scenario.released else truth
 
     def _compensated_behind_barrier(self, truth: Truth) -> Iterator[tuple[AttemptResult, Truth]]:
-        terms, memory = truth.terms, truth.memory
+        terms = truth.terms
+        memory = truth.memory
         if self.scenario.released:
             if terms.conditional:
                 yield MISWIRED, truth
                 return
-            runs, refuses = terms.row_in_doubt or memory in (Memory.DONE, Memory.DECLINED), False
+            runs = terms.row_in_doubt or memory in (Memory.DONE, Memory.DECLINED)
+            refuses = False
         elif memory is Memory.DECLINED:
-            runs, refuses = not terms.rejected_if, terms.if_unrecorded is not None
+            runs = not terms.rejected_if
+            refuses = terms.if_unrecorded is not None
         else:
             runs = memory is Memory.DONE or terms.if_unrecorded is IfUnrecorded.UNDO
             refuses = terms.if_unrecorded is not None

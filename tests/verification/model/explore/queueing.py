@@ -65,10 +65,12 @@ def wake_time(decision):
 
 def violations(before, event, decision, announcing=None):
     """Yield the violations in a decision. If it defers calls, `announcing` is the decision that announced them."""
-    saga, now = decision.saga, event.at.now
+    saga = decision.saga
+    now = event.at.now
     announced = {call.key: call for call in announcing.records.announced} if announcing else {}
     for key in event.at.queued:
-        was, call = before.intent(*key), saga.intent(*key)
+        was = before.intent(*key)
+        call = saga.intent(*key)
         if call.in_flight:
             yield f"S13: {key} has an attempt and no slot"
         elif key in announced:

@@ -35,7 +35,9 @@ RESTORED_SCENARIOS = (
 def explore_restored(scenario):
     """Search breadth first, and stop at the first transition that breaks a promise."""
     queue = deque([(first_state(scenario, timeout_us=TIMEOUT_US, deadline_time=TIMEOUT_US), False, 0)])
-    seen, decisions, broken = set(), 0, []
+    seen = set()
+    decisions = 0
+    broken = []
     while queue and not broken:
         state, is_restored, requests = queue.popleft()
         for event, after in _moves(scenario, state, is_restored):
@@ -61,7 +63,8 @@ def _moves(scenario, state, is_restored):
 
 
 def _violations(state, after, event):
-    before, saga = state.saga, after.saga
+    before = state.saga
+    saga = after.saga
     was_open = not (before.failure or before.abort_requested or before.client.committing)
     letters = [each for each in saga.dead_letters if each.step is None and each.reason == "OUTCOME_UNKNOWN"]
     open_count = sum(each.closed_time is None for each in letters)

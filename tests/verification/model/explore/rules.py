@@ -194,7 +194,8 @@ def _may_meet_outage(saga: Saga, name: StepName, older: StepName) -> bool:
     """Whether a stuck compensation lets `older` overtake `name`: one of the same fan-out, or of a third party."""
     if saga.plan.failure_policy is FailurePolicy.HALT or _awaits_child(saga, name):
         return False
-    step, other = saga.plan.by_name[name], saga.plan.by_name[older]
+    step = saga.plan.by_name[name]
+    other = saga.plan.by_name[older]
     return any(
         declared_name(undo.step) == declared_name(name)
         or (step.compensation is not None and other.compensation.method != undo.method == step.compensation.method)
@@ -382,7 +383,8 @@ def compensation_has_response(move: Move) -> Iterator[str]:
 
 def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
     """A crash causes a rollback only through a timeout, an abort, an unrepeatable step or the saga's data."""
-    before, saga = move.before, move.saga
+    before = move.before
+    saga = move.saga
     if not isinstance(move.cause, Adopted) or before.state is not SagaState.RUNNING or saga.state is SagaState.RUNNING:
         return
     once = any(intent.state is IntentState.PENDING and _runs_once(move, intent) for intent in before.intents)
@@ -412,7 +414,8 @@ def another_request_undoes_nothing(move: Move) -> Iterator[str]:
 
 def timeout_spares_children(move: Move) -> Iterator[str]:
     """A default timeout does not apply while the saga waits for a child, nor any while a child has a lost outcome."""
-    before, saga = move.before, move.saga
+    before = move.before
+    saga = move.saga
     waits = any(intent.is_child and intent.state is IntentState.WAITING for intent in before.intents)
     is_lost = any(intent.child_problem.endswith(LOST_OUTCOME) for intent in before.intents)
     if before.state is SagaState.RUNNING and (is_lost or (before.plan.has_default_timeout and waits)):
@@ -460,7 +463,8 @@ def requested_delays_are_kept(move: Move) -> Iterator[str]:
     """A retry waits as long as its participant asked, up to the call's limit, and a restart does not shorten that."""
     cause = move.cause
     for after in (each for each in move.saga.intents if each.state is IntentState.PENDING):
-        before, retry = move.before.intent(*after.key), move.saga.plan.by_name[after.step].call(after.direction).retry
+        before = move.before.intent(*after.key)
+        retry = move.saga.plan.by_name[after.step].call(after.direction).retry
         if before is None or not retry.maximum_requested_delay_us:
             continue
         due_time = cause.at.now
@@ -572,7 +576,8 @@ def ended_sagas_are_not_due(move: Move) -> Iterator[str]:
 
 def ends_are_final(move: Move) -> Iterator[str]:
     """Final states, the first cause of a rollback and dead letters are never overwritten."""
-    before, saga = move.before, move.saga
+    before = move.before
+    saga = move.saga
     if before.state.ended and saga.state is not before.state:
         yield f"a {before.state} saga became {saga.state}"
     if before.state is SagaState.COMMITTED and move.calls:
@@ -607,7 +612,9 @@ def accepted_aborts_are_kept(move: Move) -> Iterator[str]:
 
 def instructions_match_changes(move: Move) -> Iterator[str]:
     """Finish, Park and WakeAt are emitted exactly when the matching change is written."""
-    instructions, saga, before = move.decision.instructions, move.saga, move.before
+    instructions = move.decision.instructions
+    saga = move.saga
+    before = move.before
     ends = (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.COMPENSATION_FAILED)
     finishes = [saga.state] if saga.state in ends and saga.state is not before.state else []
     if [instruction.state for instruction in instructions if isinstance(instruction, Finish)] != finishes:

@@ -79,17 +79,24 @@ def _explored(chosen: Search, *, max_states: int) -> tuple[str, Findings, int]:
         scenario, findings = random_walks(chosen, walks=WALKS)
         description = f"mixed {chosen}: {scenario}"
     elif isinstance(chosen, ParentScenario):
-        findings, description = explore_parent(chosen), str(chosen)
+        findings = explore_parent(chosen)
+        description = str(chosen)
     elif isinstance(chosen, DeliveryScenario):
-        findings, description = explore_deliveries(chosen), str(chosen)
+        findings = explore_deliveries(chosen)
+        description = str(chosen)
     elif isinstance(chosen, FunctionScenario):
-        findings, description = explore_function(chosen), str(chosen)
+        findings = explore_function(chosen)
+        description = str(chosen)
     elif isinstance(chosen, OverlapScenario):
-        findings, description = explore_overlaps(chosen), str(chosen)
+        findings = explore_overlaps(chosen)
+        description = str(chosen)
     elif isinstance(chosen, RestoredScenario):
-        findings, description = explore_restored(chosen), str(chosen)
+        findings = explore_restored(chosen)
+        description = str(chosen)
     elif isinstance(chosen, ClientScenario):
-        findings, description = explore_client(chosen), str(chosen)
+        findings = explore_client(chosen)
+        description = str(chosen)
     else:
-        findings, description = explore(chosen, max_states=max_states), str(chosen)
+        findings = explore(chosen, max_states=max_states)
+        description = str(chosen)
     return description, findings, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // MIB

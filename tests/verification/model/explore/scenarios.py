@@ -217,7 +217,8 @@ def _barriers() -> list[Scenario]:
     found: list[Scenario] = []
     for released, lookup in product((False, True), repeat=2):
         base = replace(PLAIN, shape="C", released=released, lookup=lookup, timeouts=False)
-        declines, added = replace(base, declines=True), replace(base, redeploys=True, guarantee=Guarantee.KEY)
+        declines = replace(base, declines=True)
+        added = replace(base, redeploys=True, guarantee=Guarantee.KEY)
         found += [
             replace(declines, operator=True, terminate=True, bindings=True, crashes=False),
             replace(declines, outages=True),
@@ -402,10 +403,12 @@ def _resources() -> list[Scenario]:
 
 
 TIMERS = (*_timers(), *_sleeps_from_data())
-FLOW, BARRIERS = (*_flow(), *TIMERS), (*_barriers(), *_midway(), *_replays(), *_old_rows())
+FLOW = (*_flow(), *TIMERS)
+BARRIERS = (*_barriers(), *_midway(), *_replays(), *_old_rows())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
 EVERYTHING += (*_queues(), *_locks(), *_resources())
-_FLOW, _BARRIERS = frozenset(FLOW), frozenset(BARRIERS)
+_FLOW = frozenset(FLOW)
+_BARRIERS = frozenset(BARRIERS)
 
 
 def _is_in_the_slice(scenario: Scenario) -> bool:

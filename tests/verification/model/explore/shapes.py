@@ -199,7 +199,8 @@ def plan_of(scenario: Scenario) -> Plan:
 def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
     step = replace(step, best_effort="~" in marks)
     if "*" in marks:
-        action, undo = replace(step.action, method="bank.Bank/Do"), replace(step.compensation, method="bank.Bank/Undo")
+        action = replace(step.action, method="bank.Bank/Do")
+        undo = replace(step.compensation, method="bank.Bank/Undo")
         step = replace(step, action=action, compensation=undo)
     step = _with_children(step, marks)
     if letter == "U":

@@ -18,7 +18,9 @@ def main(arguments=None) -> int:
     options = parser.parse_args(arguments)
     if options.seeds < 1:
         parser.error("--seeds must be at least 1")
-    violations, unfinished, counts = 0, 0, Counter()
+    violations = 0
+    unfinished = 0
+    counts = Counter()
     for seed in range(options.first, options.first + options.seeds):
         replay = f'replay: make simulate SEEDS=1 ARGS="--first {seed} --trace{" --no-fencing" * options.no_fencing}"'
         try:

@@ -35,7 +35,8 @@ class RemoteLedger:
     """Adds latency, outages and lost replies to every operation of an in-memory ledger."""
 
     def __init__(self, world, node):
-        self._world, self._node = world, node
+        self._world = world
+        self._node = node
         self._ledger = (MemoryLedger if world.fencing else UnfencedLedger)(world.store)
 
     def __getattr__(self, name):
@@ -43,7 +44,9 @@ class RemoteLedger:
         return partial(self._send, found) if inspect.iscoroutinefunction(found) else found
 
     async def _send(self, operation, *args, **kwargs):
-        world, node, name = self._world, self._node, operation.__name__
+        world = self._world
+        node = self._node
+        name = operation.__name__
         while True:
             await asyncio.sleep(world.random.expovariate(50))
             if world.time() < max(world.outage_until_s, node.partitioned_until_s):
@@ -89,14 +92,19 @@ class Node(Process):
 
     def __init__(self, world, node_id):
         super().__init__()
-        self.id, self._world = node_id, world
+        self.id = node_id
+        self._world = world
         self.serving = False
         self.exited = asyncio.Event()
         self.partitioned_until_s = 0.0
         self.clock_offset_s = world.random.uniform(-7_200, 7_200)
-        self.slots, self.demand, self._slot_limit = [], None, world.random.choice(SLOT_LIMITS)
-        self.elapsed_s, self.fraction = world.time, world.random.random
-        self.ledger, self.telemetry = RemoteLedger(world, self), Telemetry()
+        self.slots = []
+        self.demand = None
+        self._slot_limit = world.random.choice(SLOT_LIMITS)
+        self.elapsed_s = world.time
+        self.fraction = world.random.random
+        self.ledger = RemoteLedger(world, self)
+        self.telemetry = Telemetry()
         self.engine = Engine(
             ledger=self.ledger,
             participants=self,
@@ -148,7 +156,8 @@ class Node(Process):
     def exit(self):
         """End the process at once, as SIGKILL does."""
         self._world.disturbed_nodes.add(self.id)
-        self.serving, self.paused = False, True
+        self.serving = False
+        self.paused = True
         self.exited.set()
 
     def drain(self):

@@ -25,7 +25,8 @@ class Process:
 
     def resume(self):
         self.paused = False
-        backlog, self.backlog = self.backlog, []
+        backlog = self.backlog
+        self.backlog = []
         for callback, context in backlog:
             asyncio.get_running_loop().call_soon(callback, context=context)
 

@@ -24,7 +24,8 @@ from tests.verification.model.simulation.world import World
 
 LIMIT = "simulated.Store"
 PARTICIPANT_WAIT_S = 0.1
-BUDGET_S, SAGA_TIMEOUT_S = 6, 8
+BUDGET_S = 6
+SAGA_TIMEOUT_S = 8
 HAND_OVER_S = 2.5
 """The time for which a peer may not yet know of a wait, plus the longest pause between two probes."""
 OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
@@ -36,7 +37,8 @@ class Order:
     pass
 
 
-store, bank = Service(LIMIT), Service("simulated.Bank")
+store = Service(LIMIT)
+bank = Service("simulated.Bank")
 
 
 @store.step
@@ -212,7 +214,8 @@ class SharedLimit:
 
     async def hung_handler(self):
         """A silent participant delays other work for one budget. Timeouts run, and the queue counts as stalled."""
-        world, node = self.world, self.tested
+        world = self.world
+        node = self.tested
         await self.start(node, "order", "order")
         await asyncio.sleep(1)
         await self.fill(call_s=1e6, count=self.concurrency + world.random.choice((0, 3)))
@@ -235,7 +238,8 @@ class SharedLimit:
 
     async def backlog(self):
         """A compensation goes first, and then another method has its turn."""
-        world, node = self.world, self.tested
+        world = self.world
+        node = self.tested
         await self.start(node, "order", "order")
         await asyncio.sleep(1)
         call_s = world.random.uniform(0.5, 4)
@@ -251,7 +255,8 @@ class SharedLimit:
 
     async def replies_to_others(self):
         """Another node's compensations go first. Their replies keep a waiting call from spending its budget."""
-        world, holder = self.world, self.nodes[0]
+        world = self.world
+        holder = self.nodes[0]
         call_s = world.random.uniform(1, 4)
         order_ids = [f"order-{number}" for number in range(round(self.concurrency * 3 * BUDGET_S / call_s))]
         await self.start(holder, "order", *order_ids)

@@ -19,12 +19,15 @@ from tests.verification.model.simulation.worker import Run
 from tests.verification.model.simulation.workload import CANCEL, CHARGE, DECLINED, SIGNAL, Workload
 from tests.verification.model.simulation.world import LATEST_REQUEST_S, World
 
-NODES, SAGAS, FAULT_COUNT = 3, 20, 8
+NODES = 3
+SAGAS = 20
+FAULT_COUNT = 8
 LOCKING_SAGAS = 14
 FUNCTIONS = 4
 ACCOUNTS = "ABCDE"
 PATIENCE = ("patient", "patient", "patient", "patient", "impatient", "refusing")
-FAULTY_S, RECOVERY_S = 30, 120
+FAULTY_S = 30
+RECOVERY_S = 120
 TIMED_FAULTS = ("pause", "partition", "outage")
 FAULTS = (*TIMED_FAULTS, "crash", "drain", "node_clock_step", "database_clock_step")
 IDLE_TIMEOUT_US = 30_000_000
@@ -58,13 +61,15 @@ def simulate(
 
 class Simulation:
     def __init__(self, world):
-        self.world, self.random = world, world.random
+        self.world = world
+        self.random = world.random
         self.nodes = []
         world.store.definitions.update(Workload().definitions)
         world.on_launch = lambda launch: world.network.spawn(Run(world, self._request, launch).drive())
 
     async def run(self, locking_sagas, functions) -> Report:
-        world, spawn = self.world, self.world.network.spawn
+        world = self.world
+        spawn = self.world.network.spawn
         supervisors = [spawn(self._keep_running(f"n{index}")) for index in range(NODES)]
         clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(SAGAS)}
         clients |= {f"k{index}": spawn(self._client(f"k{index}", has_locks=True)) for index in range(locking_sagas)}
@@ -97,9 +102,11 @@ class Simulation:
             await asyncio.sleep(self.random.uniform(0.5, LEASE_S))
 
     async def _inject(self):
-        world, kind = self.world, self.random.choice(FAULTS)
+        world = self.world
+        kind = self.random.choice(FAULTS)
         await asyncio.sleep(self.random.uniform(0, FAULTY_S))
-        node, duration_s = await self._pick_node(), self.random.uniform(0, 2.5 * LEASE_S)
+        node = await self._pick_node()
+        duration_s = self.random.uniform(0, 2.5 * LEASE_S)
         world.record(kind, f"node={node.id} duration={duration_s:.1f}" if kind in TIMED_FAULTS else node.id)
         match kind:
             case "crash":
@@ -260,7 +267,8 @@ class Simulation:
         if client.exception():
             world.require(False, f"the client of {saga_id} got {client.exception()!r}")
             return
-        (expected, seen), saga = client.result(), world.store.records[saga_id].stored.saga
+        expected, seen = client.result()
+        saga = world.store.records[saga_id].stored.saga
         if saga.failure is not None and saga.failure.reason == LOCK_TIMED_OUT:
             world.record("lock_timeout", saga_id)
             world.turns.check_lock_timeout(saga)

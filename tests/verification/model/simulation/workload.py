@@ -35,7 +35,8 @@ class Workload:
     """Two declared sagas, three with locks, and the definition and steps of a client-driven saga and a function."""
 
     def __init__(self):
-        self.catalog, self.definitions = Catalog(), {}
+        self.catalog = Catalog()
+        self.definitions = {}
         sequential = _definition(timeline("sequential", timeout=TIMEOUT), after=None)
         parallel = _definition(timeline("parallel", timeout=TIMEOUT), after=[])
         self.locking = {name: self._store(resolve(_locking_definition(name))) for name in LOCK_TIMEOUTS}
@@ -44,7 +45,8 @@ class Workload:
         for step in sequential.steps:
             step.ClearField("after")
             step.ClearField("after_none")
-        steps, descriptors = sequential.steps, sequential.descriptors
+        steps = sequential.steps
+        descriptors = sequential.descriptors
         self.calls = [self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[:2]]
         self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:]), descriptors)
 

@@ -43,16 +43,23 @@ class World:
         self.outage_until_s = self.clock_offset_s = 0.0
         self.store = MemoryStore(shared=True, clock=lambda: self.instant(self.clock_offset_s))
         self.network = Process()
-        self.refused, self.disturbed_nodes, self.lost_writes = set(), set(), set()
-        self.effects, self.counts = Counter(), Counter()
-        self.trace, self.violations = [], []
+        self.refused = set()
+        self.disturbed_nodes = set()
+        self.lost_writes = set()
+        self.effects = Counter()
+        self.counts = Counter()
+        self.trace = []
+        self.violations = []
         self.turns = Turns(self)
         self.on_launch = None
         self.aborted = set()
         self.cancelled = set()
         self._barrier = BarrierStore()
-        self._attempts, self._requests, self._end_states = set(), {}, {}
-        self._in_flight, self._sent = {}, set()
+        self._attempts = set()
+        self._requests = {}
+        self._end_states = {}
+        self._in_flight = {}
+        self._sent = set()
 
     def instant(self, offset_s):
         return round((EPOCH_S + self.time() + offset_s) * 1e6)
@@ -70,7 +77,8 @@ class World:
             self.violations.append(violation)
 
     def check_write(self, node, saga_id):
-        node_id, saga = node.id, self.store.records[saga_id].stored.saga
+        node_id = node.id
+        saga = self.store.records[saga_id].stored.saga
         self.record("write", f"{node_id} {saga_id} {saga.state}")
         self.require(not self.store.nodes[node_id].fenced, f"S7: fenced node {node_id} wrote {saga_id}")
         self.require(self._end_states.get(saga_id, saga.state) is saga.state, f"S8: {saga_id} changed after its end")
@@ -110,7 +118,8 @@ class World:
         self._attempts.discard(f"{request.key}#{request.attempt}")
 
     def check_call(self, node, request):
-        node_id, attempt = node.id, f"{request.key}#{request.attempt}"
+        node_id = node.id
+        attempt = f"{request.key}#{request.attempt}"
         self.record("call", f"{node_id} {attempt}")
         saga = self.store.records[request.saga_id].stored.saga
         intent = saga.intent(request.step, request.direction)

@@ -15,7 +15,8 @@ from tests.verification.planted.world import ORDER, TIMEOUT, UNDO_RETRY, Order, 
 
 class Cards:
     def __init__(self, sessions: sessionmaker, gateway: Gateway) -> None:
-        self.sessions, self.gateway = sessions, gateway
+        self.sessions = sessions
+        self.gateway = gateway
         self.service = Service("office.Cards", guarantee=Guarantee.BARRIER)
         self.step = self.service.step(self.pay)
         self.step.compensate(self.refund)
@@ -49,7 +50,8 @@ class Till(World):
     saga.step("pay", Cards(None, None).step(saga.input), compensation_retry=UNDO_RETRY)
 
     async def set_up(self) -> None:
-        self.sessions, self.gateway = sessionmaker(new_engine(self)), Gateway()
+        self.sessions = sessionmaker(new_engine(self))
+        self.gateway = Gateway()
 
     def participants(self):
         return {"cards": [self.service_class(self.sessions, with_failure_points(self.gateway)).service]}

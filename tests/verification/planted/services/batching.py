@@ -15,7 +15,8 @@ from tests.verification.planted.world import CAPACITY, ORDER, TIMEOUT, UNDO_RETR
 
 class BatchedSeats:
     def __init__(self, hall: Hall) -> None:
-        self.hall, self.batch = hall, []
+        self.hall = hall
+        self.batch = []
         self.service = Service("office.BatchedSeats", guarantee=Guarantee.KEY)
         self.step = self.service.step(self.reserve)
         self.step.compensate(self.release)
@@ -49,7 +50,8 @@ class BatchedSeats:
         return written
 
     def flush(self) -> None:
-        batch, self.batch = self.batch, []
+        batch = self.batch
+        self.batch = []
         for write, written in batch:
             if not written.cancelled():
                 written.set_result(write())

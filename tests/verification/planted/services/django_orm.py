@@ -99,7 +99,8 @@ class Arena(World):
     empty_database = b""
 
     async def set_up(self) -> None:
-        self.prices, file = PriceList(), self.new_file()
+        self.prices = PriceList()
+        file = self.new_file()
         file.write_bytes(Arena.empty_database)
         database = django_database(f"sqlite:///{file}", OPTIONS={"transaction_mode": "IMMEDIATE"})
         alias = await self.cleanup.enter_async_context(database)

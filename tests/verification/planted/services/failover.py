@@ -18,7 +18,8 @@ class Payments:
     """`routes` stands for a table with the gateway that each key has tried last."""
 
     def __init__(self, gateways: dict[str, Gateway], routes: dict[str, str]) -> None:
-        self.gateways, self.routes = gateways, routes
+        self.gateways = gateways
+        self.routes = routes
         self.service = Service("office.Failover", guarantee=Guarantee.KEY)
         self.step = self.service.step(self.pay)
         self.step.compensate(self.refund)
@@ -75,7 +76,8 @@ def busy_at(*numbers: int):
     """Make these charges of the first gateway fail."""
 
     def prepare(till: Till) -> None:
-        charge, calls = till.gateways["main"].charge, []
+        charge = till.gateways["main"].charge
+        calls = []
 
         def charge_unless_busy(*arguments) -> None:
             calls.append(arguments)
@@ -94,7 +96,8 @@ class Till(World):
     saga.step("pay", Payments({}, {}).step(saga.input), compensation_retry=UNDO_RETRY)
 
     async def set_up(self) -> None:
-        self.gateways, self.routes = {"main": Gateway(), "spare": Gateway()}, {}
+        self.gateways = {"main": Gateway(), "spare": Gateway()}
+        self.routes = {}
 
     def participants(self):
         gateways = {

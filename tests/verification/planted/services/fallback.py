@@ -15,7 +15,8 @@ class Usher:
     balcony_class = Seats
 
     def __init__(self, stalls: Hall, balcony: Hall) -> None:
-        self.stalls, self.balcony = Seats(stalls, "office.Stalls"), self.balcony_class(balcony, "office.Balcony")
+        self.stalls = Seats(stalls, "office.Stalls")
+        self.balcony = self.balcony_class(balcony, "office.Balcony")
 
     async def buy(self, client: SagaClient, order_id: str, order: Order) -> None:
         async with client.open(order_id, saga_timeout=TIMEOUT) as saga:
@@ -46,7 +47,8 @@ class Theatre(World):
     order = ORDER
 
     async def set_up(self) -> None:
-        self.stalls, self.balcony = Hall(), Hall()
+        self.stalls = Hall()
+        self.balcony = Hall()
         self.program = self.service_class(self.stalls, self.balcony).buy
 
     def participants(self):

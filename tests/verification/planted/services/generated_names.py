@@ -14,7 +14,8 @@ from tests.verification.planted.services.sleeping import Seats
 from tests.verification.planted.subject import Subject
 from tests.verification.planted.world import ORDER, TIMEOUT, TOO_LARGE, UNDO_RETRY, Order, World, expect
 
-reserve, pay = Seats(Hall()).step, Payments(None).step
+reserve = Seats(Hall()).step
+pay = Payments(None).step
 
 
 def new_name(prefix: str) -> str:
@@ -41,7 +42,8 @@ class Theatre(World):
     order = ORDER
 
     async def set_up(self) -> None:
-        self.hall, self.gateway = Hall(), Gateway()
+        self.hall = Hall()
+        self.gateway = Gateway()
         self.program = self.service_class().buy
 
     def participants(self):

@@ -23,7 +23,9 @@ class VenueApi:
     """Repeats its answer to a known `Idempotency-Key`. Only a script makes it as strict as a real provider."""
 
     def __init__(self) -> None:
-        self.outages, self.bookings, self._ids = Outages(), set(), {}
+        self.outages = Outages()
+        self.bookings = set()
+        self._ids = {}
         self.misrouted_deletes = 0
         self.keys_in_use = 0
         self.compares_bodies = False

@@ -29,7 +29,8 @@ def transaction(file: Path):
 
 class Bookings:
     def __init__(self, file: Path, prices: PriceList) -> None:
-        self.file, self.prices = file, prices
+        self.file = file
+        self.prices = prices
         self.service = Service("office.Bookings", guarantee=Guarantee.KEY)
         self.step = self.service.step(self.book)
         self.step.compensate(self.cancel)
@@ -87,7 +88,8 @@ class Office(World):
     saga.step("book", Bookings(None, None).step(saga.input), compensation_retry=UNDO_RETRY)
 
     async def set_up(self) -> None:
-        self.file, self.prices = self.new_file(), PriceList()
+        self.file = self.new_file()
+        self.prices = PriceList()
         with closing(sqlite3.connect(self.file)) as database:
             database.executescript(SCHEMA)
 

@@ -16,9 +16,12 @@ from tests.verification.planted.world import ORDER, TIMEOUT, Order, Receipt, Wor
 
 class Tickets:
     def __init__(self, gateway: Gateway, mailer: Mailer, mailed: set[str]) -> None:
-        self.gateway, self.mailer, self.mailed = gateway, mailer, mailed
+        self.gateway = gateway
+        self.mailer = mailer
+        self.mailed = mailed
         self.service = Service("office.Tickets", guarantee=Guarantee.KEY)
-        self.pay_step, self.mail_step = self.service.step(self.pay), self.service.step(self.mail)
+        self.pay_step = self.service.step(self.pay)
+        self.mail_step = self.service.step(self.mail)
         self.pay_step.lookup(self.find)
 
     async def pay(self, order: Order) -> Receipt:
@@ -82,7 +85,9 @@ class Office(World):
     saga = define(Tickets(None, None, set()))
 
     async def set_up(self) -> None:
-        self.gateway, self.mailer, self.mailed = Gateway(), Mailer(), set()
+        self.gateway = Gateway()
+        self.mailer = Mailer()
+        self.mailed = set()
 
     def participants(self):
         return {"tickets": [self.service_class(self.gateway, self.mailer, self.mailed).service]}

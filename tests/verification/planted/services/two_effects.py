@@ -12,7 +12,8 @@ from tests.verification.planted.world import CAPACITY, DECLINED, ORDER, TIMEOUT,
 
 class Counter:
     def __init__(self, hall: Hall, gateway: Gateway) -> None:
-        self.hall, self.gateway = hall, gateway
+        self.hall = hall
+        self.gateway = gateway
         self.service = Service("office.Counter", guarantee=Guarantee.KEY)
         self.step = self.service.step(self.sell)
         self.step.compensate(self.cancel)
@@ -71,7 +72,8 @@ class Theatre(World):
     saga.step("sell", Counter(None, None).step(saga.input), compensation_retry=UNDO_RETRY)
 
     async def set_up(self) -> None:
-        self.hall, self.gateway = Hall(), Gateway()
+        self.hall = Hall()
+        self.gateway = Gateway()
 
     def participants(self):
         return {"counter": [self.service_class(self.hall, with_failure_points(self.gateway)).service]}
