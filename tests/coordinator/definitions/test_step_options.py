@@ -162,8 +162,8 @@ def test_under_one_barrier_the_lookup_seals_and_the_undo_goes_by_key() -> None:
     assert not first(held("guarantee: GUARANTEE_KEY")).lookup_seals
     behind = first(f'{HEAD} steps {{ name: "a" kind: STEP_KIND_RETRIABLE action {{ method: "{SERVICE}/Hold" }} }}')
     assert behind.lookup is not None
-    assert behind.guarantee == Guarantee.BARRIER, "a retriable step's never does"
-    assert not behind.lookup_seals, "a retriable step's never does"
+    assert behind.guarantee == Guarantee.BARRIER
+    assert not behind.lookup_seals, "a retriable step's lookup never seals"
 
 
 def test_barrier_does_not_excuse_unfilled_undo_fields() -> None:

@@ -15,8 +15,9 @@ from tests.support.engine.running import REFUSED, stored
 SECOND = timedelta(seconds=1)
 DAY = timedelta(days=1)
 ROOM = 100
+"""The value of `max_running_sagas`."""
 HEAD = 10
-"""`max_running_sagas`, and the part of it that one queue's head may use."""
+"""The part of `ROOM` that one queue's head may use."""
 OK = AttemptResult(outcome=Outcome.SUCCEEDED, status_code="OK", response=b"")
 TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
 

@@ -86,9 +86,9 @@ def test_status_reason_and_detail(error: Exception, code: str, reason: str, deta
     status = status_of(error)
     info = error_details_pb2.ErrorInfo()
     assert status.details[0].Unpack(info)
-    assert grpc.StatusCode[code].value[0] == status.code
-    assert "amends" == info.domain
-    assert reason == info.reason
+    assert status.code == grpc.StatusCode[code].value[0]
+    assert info.domain == "amends"
+    assert info.reason == reason
     kinds = [each.type_url.rpartition(".")[2] for each in status.details[1:]]
     assert kinds == ([detail] if detail else [])
     assert "secret" not in str(status)

@@ -118,7 +118,8 @@ async def test_full_frame_yields_to_other_tasks(stream: Stream, served: Served) 
 
     def look() -> None:
         nonlocal seen, most
-        seen, most = len(served.runner.started), max(most, len(served.runner.started) - seen)
+        most = max(most, len(served.runner.started) - seen)
+        seen = len(served.runner.started)
         if seen < 256:
             loop.call_soon(look)
 

@@ -336,8 +336,10 @@ async def test_second_order_on_a_thread_needs_its_own_saga(shop, paused):
 
 
 async def test_resume_remembers_how_the_saga_must_end(shop):
+    def then(_):
+        return [take(Item("mail"))]
+
     graph = shop.chain(buys("tea"), asks)
-    then = lambda _: [take(Item("mail"))]
     await shop.start(graph, required_steps=["charge"], then=then)
     with pytest.raises(GraphRunError, match="pass then again"):
         await shop.run(graph, YES)
@@ -427,8 +429,10 @@ async def test_commit_from_attach_is_not_reported_as_the_end_of_the_graph(shop, 
 
 
 async def test_failed_commit_is_not_completed_after_an_edit_or_without_its_pivot(shop):
+    def pivot(_):
+        return take(Item("cup"))
+
     graph = shop.chain(buys("tea"))
-    pivot = lambda _: take(Item("cup"))
     with patch.object(GraphSaga, "_commit", side_effect=asyncio.CancelledError), pytest.raises(asyncio.CancelledError):
         await shop.start(graph, pivot=pivot)
     await graph.aupdate_state(shop.config, {"notes": ["too late"]})

@@ -29,8 +29,9 @@ REAL_S = 0.01
 TIGHT_S = 0.000_1
 
 IN_LOOP = {}
+"""The waits that need only the event loop."""
 REAL = {}
-"""The waits that need only the event loop, and those that use threads, sockets or processes."""
+"""The waits that use threads, sockets or processes."""
 
 
 def dependency(table, virtual_s):

@@ -118,7 +118,8 @@ def play(saga: Saga, story: str) -> Saga:
             before = repr(saga)
             decision = decide(saga, event)
             assert repr(saga) == before, "decide changed its input"
-            saga, words = decision.saga, [*_decided(saga, decision)]
+            words = [*_decided(saga, decision)]
+            saga = decision.saga
         actual += [f"  {word}" for word in words]
 
     assert actual == expected, "\n".join(("actual transcript:", *actual))

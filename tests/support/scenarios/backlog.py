@@ -12,8 +12,9 @@ from tests.support.waiting import pause
 METHOD = "test.Mail/Send"
 BACKLOG = 30
 HEAD = "mail-0"
+"""The first waiting saga has a queued call."""
 TAIL = f"mail-{BACKLOG - 1}"
-"""The first waiting saga has a queued call. The last has no intents."""
+"""The last waiting saga has no intents."""
 
 
 @dataclass

@@ -115,8 +115,8 @@ async def test_wait_past_the_pivot_continues_and_refuses_a_late_signal(rehearsal
     with pytest.raises(SignalNotExpectedError, match="timed out"):
         await handle.signal(review, Decision(approved=True))
     await handle.result()
-    assert log.done == ["slow", "remind"]
     assert list((await handle.get()).dead_letters) == []
+    assert log.done == ["slow", "remind"]
 
 
 @with_workshop

@@ -91,7 +91,8 @@ def test_resume_effect_and_matrix_examples(terminal):
     wrapping = terminal.serve("python serve_wrapping.py")
     terminal.write("rest.py", USE_THE_REST)
     lines = terminal.run("python rest.py").splitlines()
-    assert (*lines[:2], lines[-1]) == ("Committed", "Compensated", "True True True")
+    assert lines[:2] == ["Committed", "Compensated"]
+    assert lines[-1] == "True True True"
     for mail in ("paid 1000", "Sorry, your order failed."):
         terminal.store.wait_for(mail)
     wrapping.wait_for("cancelled the job 7")

@@ -299,8 +299,8 @@ def _undo_problem(actions, calls, program, expected, is_unreadable):
     left = [(each["action"], each["request"], each["response"]) for each in actions]
     for each in calls:
         if "undo" in each and each["response"] == "None" and left and is_unreadable:
-            left[-1] = (*left[-1][:2], "None")
-            is_unreadable = False  # Its outcome counts as unknown.
+            left[-1] = (*left[-1][:2], "None")  # Its outcome counts as unknown.
+            is_unreadable = False
         if "lookup" in each and (each["lookup"], each["request"], "None") not in left:
             return "a lookup got another request than its action"
         if "undo" in each:

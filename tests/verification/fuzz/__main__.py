@@ -92,6 +92,13 @@ async def release_holds(channel, headers):
             await operator.ReleaseHold(ReleaseHoldRequest(scope=hold.scope, target=hold.target), metadata=headers)
 
 
+def participant_server(coordinator_address, credentials):
+    server = ParticipantServer("steps", coordinator=coordinator_address, credentials=credentials)
+    server.add(NamedSteps())
+    server.add(functions)
+    return server
+
+
 async def fuzz(url, folder, count, seed, *, authenticates):
     """Send `count` mutated requests and return the totals."""
     totals = Counter()
@@ -118,9 +125,7 @@ async def fuzz(url, folder, count, seed, *, authenticates):
 
     await node.start()
     try:
-        server = ParticipantServer("steps", coordinator=node.address, credentials=credentials)
-        server.add(NamedSteps())
-        server.add(functions)
+        server = participant_server(node.address, credentials)
         client = SagaClient(node.address, credentials=credentials)
         async with server, client, grpc.aio.insecure_channel(node.address) as channel:
             for saga in SAGAS:

@@ -13,9 +13,11 @@ from tests.support.generated.scenario import HANDLER, CallFault, Incident, Saga,
 
 ROUND_S = 1_200
 TIMER_LAG_S = 90
+"""How far into a round a sleep or wait ends."""
 TIMEOUT_LAG_S = 660
+"""How far into a round a saga times out."""
 BRANCH_LAG_S = 840
-"""How far into a round a sleep or wait, a saga's timeout, and the wait of a parallel branch end."""
+"""How far into a round the wait of a parallel branch ends."""
 LONG_S = 100 * 3_600
 EVENT_ROUNDS = 7
 SEEDS_PER_SAGA = 4

@@ -134,8 +134,8 @@ class Mix:
         """Run `count` sagas, including children, and return how many ended wrongly."""
         once = [self.repair, self.drive, self.drive_back, self.family, self.signal]
         kinds: list[Callable[[str], Awaitable[bool]]] = [*once, *[self.roll_back] * 2, *[self.commit] * 12]
-        cycle = len(kinds) + 1
-        wrong = []  # The last place in a cycle is the child's.
+        cycle = len(kinds) + 1  # The last place in a cycle is the child's.
+        wrong = []
         numbers = (number for number in range(first, first + count) if number % cycle < len(kinds))
 
         async def run_each() -> None:
@@ -213,7 +213,8 @@ async def main(data: Path, *, short: bool) -> int:
             counts = await object_counts(pid, file)
             wrong += work.result()
             blocks.append(counts["blocks"])
-            types, earlier = Counter(counts["types"]), types
+            earlier = types
+            types = Counter(counts["types"])
             print(
                 f"memory: sagas={first + size} lowest_rss_mb={rss / 1e6:.1f} blocks={counts['blocks']} "
                 f"garbage={counts['garbage']} cpu_s={sum(psutil.Process(pid).cpu_times()[:2]):.0f} grew:",

@@ -95,7 +95,10 @@ async def test_what_follows_a_paused_sequence_waits(chat, parent):
         node = sequence if parent == "workflow" else Workflow(name="inner", edges=[("START", sequence)])
         root = Workflow(name="app", edges=[("START", node, mail)])
     await chat.start(root, True)
-    assert (await chat.resume(), await chat.answer(0), await chat.resume(), effects) == (*[RUNNING] * 3, ["a", "b"])
+    assert await chat.resume() == RUNNING
+    assert await chat.answer(0) == RUNNING
+    assert await chat.resume() == RUNNING
+    assert effects == ["a", "b"]
     assert await chat.answer(1) == COMMITTED
     assert effects == ["a", "b", "c", "mail"]
 

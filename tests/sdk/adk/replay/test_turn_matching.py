@@ -149,5 +149,5 @@ async def test_repeated_text_does_not_hide_a_call_that_follows_an_answer(chat):
     hooks["second"] = chat.kill
     await chat.start(chat.sequence(ForEach(name="buyer", way="text", current=[], sub_agents=[worker])), True)
     await chat.answer(0)
-    assert await chat.resume() == UNPROVEN
-    assert effects == ["first", "second"]  # The parent misses the first result.
+    assert await chat.resume() == UNPROVEN  # The parent misses the first result.
+    assert effects == ["first", "second"]

@@ -155,7 +155,8 @@ async def test_compensation_rejection_is_not_recorded(participant: BarrierPartic
     """S4."""
     step = Step(saga_id="s-1")
     done = await participant.do(step)
-    participant.handlers.undo, undo = refuse, participant.handlers.undo
+    undo = participant.handlers.undo
+    participant.handlers.undo = refuse
     refused = await participant.undo(step)
     assert refused.code == grpc.StatusCode.OUT_OF_RANGE
     assert not refused.sealed

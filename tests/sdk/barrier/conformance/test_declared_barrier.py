@@ -141,7 +141,7 @@ async def test_compensation_is_called_once_and_its_block_runs_once(sessions, uni
 
     assert await with_restarts(service, "action", "compensation", "compensation") == "OK"
     assert started == [Held(7)] * 2
-    assert UNDONE == [Held(7)]
+    assert [Held(7)] == UNDONE
 
 
 async def test_async_compensation_reads_a_sync_sessionmaker(sessions):
@@ -224,7 +224,7 @@ async def test_replay_finds_an_undeclared_barrier(sessions, undo):
     service, held = undeclared(sessions, undo)
     assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
     assert held == [Seat("a")]
-    assert UNDONE == [Held(7)]
+    assert [Held(7)] == UNDONE
 
 
 async def test_replay_never_runs_the_block(sessions):

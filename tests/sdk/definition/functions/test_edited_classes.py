@@ -121,19 +121,30 @@ def test_a_reverted_release_repeats_a_start_and_a_signal(edit):
     rehearse(scenario)
 
 
-@pytest.mark.parametrize("case", [*ADDED, "required", "nested", "replaced"])
-def test_a_repeat_is_recognised_after_a_declared_removal(case):
+def payloads_around_a_removal(case):
+    """Return a payload of the old class, its equivalent in the new class, and a different one."""
     hint, options, value = ADDED.get(case, (str, {}, "JPY"))
     added = [("note", str, "")] if case == "replaced" else []
     old = release("Order", ("amount", int), ("more", hint, field(**options)))
     new = release("Order", ("amount", int), *added, __amends_removed__=("more",))
+
     first = old(5, value)
     same = new(5)
     different = new(6)
-    if case == "nested":
-        old = release("Cart", ("lines", list[old]))
-        new = release("Cart", ("lines", list[new]))
-        first, same, different = old([first, first]), new([same, same]), new([same, different])
+    if case != "nested":
+        return first, same, different
+
+    old_cart = release("Cart", ("lines", list[old]))
+    new_cart = release("Cart", ("lines", list[new]))
+    return old_cart([first, first]), new_cart([same, same]), new_cart([same, different])
+
+
+@pytest.mark.parametrize("case", [*ADDED, "required", "nested", "replaced"])
+def test_a_repeat_is_recognised_after_a_declared_removal(case):
+    first, same, different = payloads_around_a_removal(case)
+    old = type(first)
+    new = type(same)
+
     recorder = RecordingService()
     edited = RecordingService()
     edited.service = Service(f"{recorder.service.name}Edited", aliases=[recorder.service.name])
@@ -147,17 +158,20 @@ def test_a_repeat_is_recognised_after_a_declared_removal(case):
         await client.signal("s", "approval", same)
         with pytest.raises(errors.SignalConflictError):
             await client.signal("s", "approval", different)
+
         for saga in ("order", waiting(new, new)):
             await client.start(saga, same, saga_id="s")
             with pytest.raises(errors.SagaIdInUseError):
                 await client.start(saga, different, saga_id="s")
+
         async with client.open(name="cart", saga_id="c") as cart:
             await cart.call("pay", old_pay(first))
             await cart.on_compensated("sorry", old_pay(first))
-            if not added:  # A client cannot tell that edit from a rename when it reads the effect's report.
+            if case != "replaced":  # A client cannot tell that edit from a rename when it reads the effect's report.
                 async with cart.effect("local", compensation=old_pay(first)) as effect:
                     effect.done(first)
             cart.detach()
+
         async with client.open(name="cart", saga_id="c", resume=True) as cart:
             assert await cart.call("pay", pay(same)) == Wrapping()
             await cart.on_compensated("sorry", pay(same))

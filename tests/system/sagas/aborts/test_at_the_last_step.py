@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.scenario, pytest.mark.slow, pytest.mark.repeat_tier("exhaustive")]
 
 RUNS = 100
-AT_ONCE = 10
 """On each database."""
+AT_ONCE = 10
 
 SOON_S = 0.03
 """How long before T both are set up."""

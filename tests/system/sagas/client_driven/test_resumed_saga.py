@@ -243,8 +243,8 @@ async def test_tasks_with_one_effect_name_perform_it_once(client, store):
     jobs = Jobs(store, by_key=False)
     async with client.open("s") as saga:
         await asyncio.gather(*(jobs.wrap(saga, takes_s=5) for _ in range(3)))
-    assert store.log == ["job"]
     assert not (await client.get("s")).attention_required
+    assert store.log == ["job"]
 
 
 @pytest.mark.parametrize("refused", [False, True])

@@ -189,8 +189,8 @@ async def test_a_node_that_freezes_in_a_pass_delays_only_sagas_with_locks(postgr
             waiter = await client.start(locking("refusing", lock_timeout=timedelta(0)), Job("waiter", ["a"]))
             for _ in range(5):
                 assert isinstance(await client.run(plain, Job("plain", [])), Committed)
-            assert began == []
             assert (await client.get(waiter.saga_id)).waits_for == "its locks"
+            assert began == []
         assert isinstance(await waiter.wait(), Committed)
 
 

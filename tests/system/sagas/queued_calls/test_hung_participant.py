@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 QUEUED = int(os.environ.get("SAGAS", "1500"))
-FEW = 300
 """Set SAGAS=5000 for a longer run with the same memory bound."""
+FEW = 300
 
 ROOM = 200
 SHARE = ROOM // 2
