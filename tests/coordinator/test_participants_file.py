@@ -44,6 +44,7 @@ def test_all_keys_are_parsed(tmp_path: Path) -> None:
     (tmp_path / "bank.binpb").write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
     (tmp_path / "participants.toml").write_text(WHOLE)
     bank, post = read_participants(str(tmp_path / "participants.toml"), payload_limit_bytes=LIMIT_BYTES)
+
     assert bank.participant == "bank"
     assert bank.services == ("acme.v1.ChargeService",)
     assert bank.descriptors == files_of(charges_pb2.DESCRIPTOR)
@@ -89,6 +90,7 @@ def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
         desk = "there"
         """,
     )
+
     assert [sentence.partition(" ")[0] for sentence in reported] == [":"] * len(reported)
     assert [sentence.split(": ")[1] for sentence in reported] == [
         "unknown key 'surprise'",

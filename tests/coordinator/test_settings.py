@@ -25,6 +25,7 @@ def faults(**given: object) -> list[str]:
 
 def test_defaults() -> None:
     settings = Settings.load()
+
     assert settings.ledger_url == "sqlite:///amends.db"
     assert settings.host == "127.0.0.1"
     assert settings.port == 7070

@@ -44,6 +44,7 @@ def test_clock_slews_back_and_steps_forward(monkeypatch):
     machine = SimpleNamespace(wall_s=5000, elapsed_s=0)
     fake = SimpleNamespace(time_ns=lambda: machine.wall_s * 10**9, clock_gettime=lambda _: machine.elapsed_s)
     monkeypatch.setattr(system, "time", fake)
+
     clock = SystemClock()
     for wall_s, elapsed_s, expected_s in [
         (5000, 0, 5000),

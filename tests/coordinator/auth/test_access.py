@@ -63,11 +63,13 @@ async def test_initiator_cannot_reach_another_service(secured):
     annotated, explicit = (pb.RegisterSagaDefinitionRequest(definition=saga.definition()) for _ in range(2))
     annotated.definition.steps[0].ClearField("compensation")
     explicit.definition.steps[0].action.method = WIPE
+
     async with secured.channel("shop") as channel:
         sagas = SagaServiceStub(channel)
         files = annotated.definition.descriptors
         await assert_denied(sagas.RegisterSagaDefinition(annotated), "AdminService")
         await assert_denied(sagas.RegisterSagaDefinition(explicit), "AdminService")
+
         opened = await sagas.OpenSaga(pb.OpenSagaRequest(saga_id="c1", name="store", idle_timeout={"seconds": 60}))
         own = {"saga_id": "c1", "driver": opened.driver, "descriptors": files}
         for name, request in {WIPE: "WipeRequest", f"{SERVICE}/Import": "ImportRequest"}.items():
@@ -76,6 +78,7 @@ async def test_initiator_cannot_reach_another_service(secured):
         await assert_denied(sagas.AnnounceStep(pb.AnnounceStepRequest(**own, compensation={"method": WIPE})), "Admin")
         await assert_denied(sagas.CommitSaga(pb.CommitSagaRequest(**own, steps=explicit.definition.steps)), "Admin")
         assert not (await sagas.GetSaga(pb.GetSagaRequest(saga_id="c1"))).saga.intents
+
     async with secured.channel("other-initiator") as channel:
         takeover = pb.OpenSagaRequest(saga_id="c1", name="other", resume=True, idle_timeout={"seconds": 60})
         await assert_denied(SagaServiceStub(channel).OpenSaga(takeover), "client:store")
@@ -118,6 +121,7 @@ async def test_check_compares_only_the_sagas_that_the_caller_may_see(secured):
     sagas = {"store-later": {"signal_steps": ["consent"]}}
     later = Saga("store-later", input=StoreRequest)
     later.wait_for("approval", StoreRequest, timeout=timedelta(minutes=10))
+
     async with secured.client("shop") as client:
         await client.start(later, INPUT)
     for token, steps in {"viewer": ["approval"], "vault": []}.items():
@@ -125,6 +129,7 @@ async def test_check_compares_only_the_sagas_that_the_caller_may_see(secured):
             check = RegistryServiceStub(channel).ListIncompatibilities
             response = await check(ListIncompatibilitiesRequest(sagas=sagas, **code))
             assert [each.step for each in response.incompatibilities] == steps
+
     async with secured.channel("viewer") as channel:
         request = ListIncompatibilitiesRequest(sagas={"store-later": {"output_type": "no.Such"}}, **code)
         with pytest.raises(grpc.RpcError, match="output_descriptors"):
@@ -224,9 +229,11 @@ async def test_cli_creates_a_token_that_works_without_a_restart(secured):
 
     assert "Set AMENDS_TOKEN" in (await amends("whoami")).stderr
     assert "needs `definitions`" in (await amends("token", "create", "ci", "--role", "initiator")).stderr
+
     create = ["token", "create", "cron", "--role", "viewer"]
     assert "is empty" in (await amends(*create, "--saga-ids", "")).stderr
     assert "never expires" in (await amends(*create, "--expires-in", "")).stderr
+
     file = secured.folder / "token"
     file.write_text((await amends("token", "create", "ci", "--role", "viewer", "--expires-in", "1d")).stdout)
     assert (await amends("--token-file", str(file), "whoami")).stdout == "ci: viewer\n"

@@ -71,6 +71,7 @@ async def test_every_change_records_its_principal(site):
     async with two_teams(site) as teams:
         b = teams["b"]
         operator = teams["operator"].operator
+
         for _ in range(2):  # A renewal and a repeated registration change nothing.
             await teams.announce_b()
             first = await b.register(b_definition())
@@ -96,6 +97,7 @@ async def test_every_change_records_its_principal(site):
         )
         await teams["operator"].registry.DeregisterParticipant(DeregisterParticipantRequest(name="bank"))
         log = await teams["viewer"].audit_log()
+
     actors = {verb: [each.actor for each in log if each.verb == verb] for verb in {each.verb for each in log}}
     assert actors == {verb: ["operator"] for verb in CHANGES} | {
         "RegisterSagaDefinition": ["b", "b", "operator", "b", "b"],
@@ -177,5 +179,7 @@ async def test_renewals_during_a_deployment_are_not_recorded(site):
                         name="b-pay", services=services, descriptors=descriptors, instance=instance
                     )
                 )
+
         log = await teams["viewer"].audit_log()
+
     assert [json.loads(each.details_json)["instance_id"] for each in log] == ["old", "new", "old"]  # its types changed

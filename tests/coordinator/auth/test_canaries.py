@@ -41,6 +41,7 @@ async def inspect(site, token, saga_id="s1", definition="store", **options):
 async def test_inspection_is_masked_and_the_starter_gets_its_output(secured):
     async with secured.participant(), secured.client("shop") as client:
         assert (await client.run(store, INPUT, saga_id="s1")).output.receipt == RECEIPT
+
     for token, on_wait in {"viewer": set(), "shop": {RECEIPT}, "operator": {RECEIPT}}.items():
         responses = await inspect(secured, token)
         assert StoreRequest.FromString(responses[0].saga.input.value) == StoreRequest(
@@ -52,6 +53,7 @@ async def test_inspection_is_masked_and_the_starter_gets_its_output(secured):
             assert canaries(await sagas.WaitSaga(pb.WaitSagaRequest(saga_id="s1"))) == on_wait
             if token != "shop":
                 assert not canaries(await sagas.ListSagaDefinitions(pb.ListSagaDefinitionsRequest()))
+
     assert canaries(*await inspect(secured, "operator", reveal=True)) == {CARD, RECEIPT, LITERAL}
     async with secured.client("viewer", reveal=True) as client:
         with pytest.raises(PermissionDeniedError, match="operator role"):
@@ -66,9 +68,11 @@ async def test_client_driven_saga_returns_whole_responses_only_to_its_driver(sec
         step.request.Pack(INPUT)
         executed = await sagas.ExecuteStep(step)
         assert canaries(executed) == {RECEIPT}
+
         template = pb.GetSagaDefinitionRequest(name="client::step", version=executed.intent.template_version)
         assert b"owner-1" not in (await sagas.GetSagaDefinition(template)).SerializeToString()
         await sagas.CommitSaga(pb.CommitSagaRequest(saga_id="c1", driver=opened.driver))
+
     responses = await inspect(secured, "viewer", "c1", "client:store")
     assert not canaries(*responses)
     assert b"owner-1" in responses[0].SerializeToString()
@@ -133,6 +137,7 @@ async def test_no_secret_reaches_a_log_span_metric_or_error(site, tmp_path, capl
     log = tmp_path / "coordinator.log"
     site.address = f"127.0.0.1:{port}"
     bad_tokens = ["amends_canary-token", site.issuer.sign(aud="canary-audience"), site.tokens["expired"]]
+
     async with receiver() as sink:
         changes = {
             "port": port,
@@ -141,6 +146,7 @@ async def test_no_secret_reaches_a_log_span_metric_or_error(site, tmp_path, capl
             "metrics_interval_s": 0.2,
         }
         environment = os.environ | as_environment(site.settings | changes | {"ledger_url": "sqlite:///ledger.db"})
+
         with log.open("wb") as file:
             options = {"env": environment, "cwd": tmp_path, "stdout": file, "stderr": file, "stop": signal.SIGTERM}
             async with spawn_async(sys.executable, "-m", "amends_coordinator", **options):
@@ -148,8 +154,10 @@ async def test_no_secret_reaches_a_log_span_metric_or_error(site, tmp_path, capl
                 errors = await exercise(site, bad_tokens)
                 await sink.trace("s1", span_count=3)
                 await sink.exported_again()
+
     assert "redacted fields revealed" in log.read_text()
     assert "unauthenticated" in repr(sink.series)
+
     emitted = "".join([log.read_text(), caplog.text, errors, repr(sink.spans), repr(sink.series)])
     stored = "".join(file.read_text("latin-1") for file in (site.auth_file, *tmp_path.glob("ledger.db*")))
     keys = [file.read_text().splitlines()[1] for file in tmp_path.glob("*.key")]

@@ -76,6 +76,7 @@ def test_unusable_files_stop_startup_and_never_replace_working_ones(site, caplog
     credentials = site.credentials(certificate="coordinator")
     secrets = Secrets(str(site.folder))
     loaders = (lambda: credentials.tls_material(local=True), lambda: secrets.tls_files(tls))
+
     working = [load() for load in loaders]
     for reason, *files in unusable_files(site):
         write(site, "coordinator", *files)
@@ -89,6 +90,7 @@ def test_unusable_files_stop_startup_and_never_replace_working_ones(site, caplog
             site.credentials(certificate="coordinator")
         with pytest.raises(SecretError, match=reason):
             Secrets(str(site.folder)).tls_files(tls)
+
     site.replace_certificates()
     assert all(load() != before for load, before in zip(loaders, working, strict=True))
 
@@ -100,6 +102,7 @@ async def test_every_hop_survives_unusable_renewals_and_takes_usable_ones(site):
         for key in (ec.generate_private_key(ec.SECP384R1()), rsa.generate_private_key(65_537, 2_048))
     ]
     credentials = site.credentials("shop")
+
     async with site.coordinator(), site.participant():
         for files in [*(files for _, *files in list(unusable_files(site))[:5]), *usable]:
             for name in ("coordinator", "vault", "client"):
@@ -172,17 +175,20 @@ async def faulty_server(site, fault):
 async def test_failed_connection_names_its_tls_cause(site, fault, caplog):
     secure = fault != "requires TLS"
     credentials = Credentials(ca_file=site.files()["ca_file"]) if secure else None
+
     async with faulty_server(site, fault) as address:
         async with SagaClient(
             address, credentials=credentials, unavailable_timeout=timedelta(milliseconds=1)
         ) as client:
             with pytest.raises(CoordinatorUnavailableError, match=f"no coordinator answers.*{fault}") as raised:
                 await client.get("s")
+
         assert "TLS" in raised.value.message
         async with Announcer(
             "vault", coordinator=address, address=address, servicers=[Vault()], credentials=credentials
         ):
             await eventually(lambda: fault in caplog.text, what="the participant logs the cause")
+
         settings = {"connect_gate_s": 0.05} | ({} if secure else {"participant_ca_file": ""})
         async with site.coordinator(**settings), site.client("operator") as client, asyncio.timeout(30):
             own = site.credentials("vault")
@@ -203,14 +209,17 @@ async def test_renewal_without_client_authentication_does_not_replace_a_client_c
     secrets = Secrets(str(site.folder))
     working = secrets.tls_files(tls)
     renewal = issue(site, days=(-1, 3), usage=x509.ExtendedKeyUsageOID.SERVER_AUTH)
+
     async with site.coordinator(), site.participant():
         for name in ("coordinator", "vault", "client"):
             write(site, name, site.authority.cert_pem.bytes(), *renewal)
         async with SagaClient(site.address, credentials=credentials) as client:
             assert isinstance(await client.run(store, INPUT, timeout=timedelta(seconds=10)), Committed)
+
     assert secrets.tls_files(tls) == working
     assert "does not allow client authentication" in caplog.text
     # A peer may ask for no certificate, so the files are accepted at startup and after the old certificate expires.
     assert site.credentials().tls_material(local=True).chain == renewal[0]
+
     monkeypatch.setattr("time.time", lambda: read_certificates(renewal[0])[0].not_after_s)
     assert credentials.tls_material(local=True).chain == secrets.tls_files(tls)[1] == renewal[0]

@@ -50,6 +50,7 @@ def parent(name, child, *copied, input_type="google.protobuf.Empty"):
 async def test_registering_a_parent_needs_the_grants_of_its_descendants(teams):
     await teams["b"].register(b_definition())
     by_name = parent("a-middle", SagaDefinition(name="b-order"))
+
     for principal, child, lacking in (
         ("a", waiting_definition("b-wait"), "`definitions` grant of a does not include 'b-wait'"),
         ("a", by_name, "`definitions` grant of a does not include 'b-order'"),
@@ -68,11 +69,13 @@ async def test_starting_a_parent_needs_the_definitions_of_its_descendants(teams)
     assert (await teams["b"].register(written)).steps[0].action.saga.version == child.version
     assert "does not include 'b-order'" in await refusal(teams["by-name"].start("b-tour", order()))
     assert (await teams["b"].start("b-tour", order(), saga_id="b-1", wait_s=30)).state == Saga.STATE_COMMITTED
+
     (call,) = (await teams["viewer"].sagas.GetSaga(pb.GetSagaRequest(saga_id="b-1"))).saga.intents
     assert call.method == "saga:b-order"
     assert call.child_saga_id == "b-1~go"
     assert call.request.TypeName() == "b.v1.Order"
     assert order_class().FromString(call.request.value).card == "[REDACTED]"
+
     started = (await teams["b"].sagas.GetSaga(pb.GetSagaRequest(saga_id="b-1~go"))).saga
     assert started.parent_saga_id == "b-1"
     assert started.parent_step == "go"
@@ -105,10 +108,13 @@ async def test_the_literals_of_a_child_are_masked_with_its_own_types(teams):
         step.action.request.Clear()
         step.action.request.literals.CopyFrom(order())
     await teams["b"].register(parent("b-tour", child))
+
     shown = (await teams["viewer"].sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name="b-tour"))).definition
     literals = order_class().FromString(shown.steps[0].action.saga.steps[0].action.request.literals.value)
+
     assert literals.owner == "ada"
     assert CARD.encode() not in shown.SerializeToString()
+
     (listed,) = (await teams["viewer"].sagas.ListSagaDefinitions(pb.ListSagaDefinitionsRequest())).definitions
     assert not listed.steps[0].action.saga.HasField("descriptors")
 
@@ -132,19 +138,23 @@ async def test_on_dead_letter_needs_its_calls_grant_and_is_read_with_its_saga(te
     written.steps.add(name="wait", signal={"message_type": "google.protobuf.Empty", "timeout": {"nanos": 1_000_000}})
     written.on_dead_letter.CopyFrom(handler(f"{PAY}/Ship"))
     opening = pb.OpenSagaRequest(name="a-open", idle_timeout={"seconds": 60}, on_dead_letter=written.on_dead_letter)
+
     for call in (teams["a"].register(written), teams["a"].sagas.OpenSaga(opening)):
         assert f"does not include '{PAY}'" in await refusal(call)
+
     written.on_dead_letter.CopyFrom(handler(f"{STORE}/Undo"))
     await teams["a"].register(written)
     await teams["a"].start("a-late", Any(type_url="/a.v1.Item"), saga_id="late")
     await eventually(lambda: len(teams.a_server.calls) == 2, what="the handler is called")
     name = "dead-letter::a-late"
     request = pb.GetSagaRequest(saga_id="late~dead-letter-1")
+
     assert (await teams["a"].sagas.GetSaga(request)).saga.parent_saga_id == "late"
     assert len((await teams["a"].sagas.ListSagas(pb.ListSagasRequest(definition_name=name))).sagas) == 1
     assert "PERMISSION_DENIED" in await refusal(teams["b"].sagas.GetSaga(request))
     for call in (teams["a"].start(name, EMPTY), teams["a"].register(waiting_definition(name))):
         assert "INVALID_ARGUMENT" in await refusal(call)
+
     listed = await teams["viewer"].sagas.ListSagaDefinitions(pb.ListSagaDefinitionsRequest())
     assert [each.name for each in listed.definitions] == ["a-late"]
 

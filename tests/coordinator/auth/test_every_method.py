@@ -69,10 +69,12 @@ async def test_every_method_refuses_missing_bad_expired_and_weak_credentials(sec
         await client.run(store, INPUT, saga_id="s1")
     before = await snapshot(secured)
     sign = secured.issuer.sign
+
     async with secured.channel() as channel:
         served = {
             name: data for name, data in requests().items() if await code_of(channel, name, data) != "UNIMPLEMENTED"
         }
+
     assert set(served) == set(POLICIES), "every served method needs a row in auth/policy.py"
     cases = [
         *((token, "UNAUTHENTICATED", ()) for token in (None, "amends_wrong", "expired", sign(exp=1), Issuer().sign())),
@@ -86,6 +88,7 @@ async def test_every_method_refuses_missing_bad_expired_and_weak_credentials(sec
             codes = {name: await code_of(channel, name, data) for name, data in served.items()}
         refused = {name for name, code in codes.items() if code == expected}
         assert refused == {name for name in served if not name.partition("/")[2].startswith(allowed)}, token
+
     assert await snapshot(secured) == before
 
 

@@ -111,19 +111,24 @@ async def test_unknown_key_is_unavailable_only_during_an_outage(site, provider, 
     verify = verifier(site.settings["jwks"]).verify
     successor = Issuer("k2")
     await verify(site.issuer.sign())
+
     with monkeypatch.context() as patch:
         patch.setattr(jwts, "KEY_WAIT_S", 0.2)
         provider.reply = OUTAGES[outage]
+
         for node in (verify, verifier(site.settings["jwks"]).verify):  # with cached keys, and just started
             with pytest.raises(KeysUnavailableError):
                 await node(successor.sign())
         assert (await verify(site.issuer.sign(sub="cached"))).subject == "cached"
+
         with pytest.raises(UnauthenticatedError, match="known key"):
             await verify(Issuer("k1").sign())
+
     provider.reply = (200, successor.jwks)
     provider.released.set()
     with suppress(KeysUnavailableError):  # it may share the last failing fetch
         await verify(successor.sign())
+
     await verify(successor.sign())
     with pytest.raises(UnauthenticatedError, match="known key"):
         await verify(site.issuer.sign())
@@ -163,7 +168,9 @@ async def test_sdk_cli_and_registration_retry_until_the_provider_is_back(site, p
         calls = asyncio.gather(
             client.start(store, INPUT), cli.call(cli.operator.GetCaller, GetCallerRequest()), register()
         )
+
         await eventually(lambda: provider.fetch_count >= 4, what="the callers have retried")
         provider.reply = (200, site.issuer.jwks)
+
         assert (await calls)[1].name == "jwt:user-1"
         await cli.close()

@@ -42,13 +42,16 @@ async def test_jwt_with_many_groups_works_on_every_path(secured, count):
 async def test_token_above_the_limit_is_refused_with_its_size(secured):
     token = "t" * (TOKEN_LIMIT_BYTES + 1)
     message = "has 65537 bytes; the limit is 65536"
+
     with pytest.raises(CredentialsError, match=message):
         Credentials(token=token)
     with pytest.raises(CredentialsError, match=message):
         Credentials(token=lambda: token).metadata()
+
     (secured.folder / "token").write_text(token)
     with pytest.raises(SecretError, match=message):
         Secrets(str(secured.folder)).token("token")
+
     async with secured.channel() as channel:
         call = channel.unary_unary("/amends.v1.SagaService/ListSagas")
         for _ in range(5):

@@ -31,4 +31,5 @@ async def test_first_team_cannot_read_the_saga_that_reuses_its_id(site):
             await teams["b"].sagas.GetSaga(request)
         await until_none(lambda _: True)
         await teams["a"].open("a-open", "o-1")
+
         assert (await refusal(teams["b"].sagas.GetSaga(request))).startswith("PERMISSION_DENIED")

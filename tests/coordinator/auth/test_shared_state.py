@@ -106,8 +106,10 @@ def test_company_prefix_does_not_make_a_copy_trusted():
     b = importer("acme.b", "acme.b.v1", "[debug_redact = true]")
     written = waiting_definition("b-wait")
     written.input_type = "acme.b.types.Order"
+
     with pytest.raises(InvalidDefinitionError, match="send the file"):
         resolve(written, announced=[a])
+
     for announced in ([a, b], [b, a]):
         schema = Schema(resolve(written, announced=announced).descriptors)
         assert schema.message(written.input_type).fields[0].GetOptions().debug_redact
@@ -161,12 +163,14 @@ async def test_rules_hold_after_a_restart_on_rows_without_an_owner(site, tmp_pat
         await teams.announce_a("compensation")
         await teams.announce_b()
         first = await teams["operator"].register(b_definition())
+
     with closing(sqlite3.connect(tmp_path / "ledger.db")) as database, database:
         database.execute("UPDATE saga_definition SET default_owner = '', default_rank = 0")
     async with two_teams(site, ledger_url=url) as teams:
         assert "may not replace" in await refusal(teams["by-name"].register(waiting_definition("b-order")))
         await teams["a-wide"].register(a_definition("b-order"))
         assert await teams["b"].default_version("b-order") == first.version
+
         second = await teams["b"].register(b_definition(timeout_s=2))
         assert await teams["b"].default_version("b-order") == second.version
         assert second.steps[0].compensation.method == f"{PAY}/Refund"
@@ -190,6 +194,7 @@ async def test_step_cannot_name_the_participant_of_another_team(site, is_running
         announce = pb.AnnounceStepRequest(
             **own, step="e", compensation={"method": f"{STORE}/Undo"}, participant="b-pay"
         )
+
         for call in (
             a.register(named),
             a.start("a-chosen", Any(type_url=ITEM.type_url, value=b"\n\x05b-pay")),
@@ -221,6 +226,7 @@ async def test_other_addresses_do_not_close_a_channel_in_use(site, monkeypatch):
         await teams["a"].start("a-put", ITEM, wait_s=20)
         teams.b_server.released.set()
         await teams["b"].start("b-ship", order("crowd"), saga_id="b-1", wait_s=20)
+
         assert len(teams.a_server.calls) == 1
         assert len(teams.b_server.calls) == 1
 

@@ -60,11 +60,13 @@ async def test_grants_apply_to_each_request(secured):
         pb.CommitSagaRequest(saga_id="other", driver=1),
         pb.CommitSagaRequest(saga_id="store", driver=1, steps=[{"action": call(WIPE)}]),
     )
+
     async with secured.channel("shop") as shop, secured.channel("other-initiator") as other:
         stream = RawStream(shop)
         others = RawStream(other)
         for opened in (await stream.send(opening("store")), await others.send(opening("other"))):
             assert code_of(opened) is grpc.StatusCode.OK
+
         # This puts the resolved template into the cache that all callers share.
         await others.send(step("other", wait_timeout={}, **importing), descriptors=FILES.data)
         for request in denied:
@@ -103,13 +105,16 @@ async def test_request_uses_the_current_token(site, monkeypatch):
     traffic = Traffic(monkeypatch)
     token = site.tokens["shop"]
     credentials = Credentials(token=lambda: token, **site.files())
+
     async with site.coordinator(), SagaClient(site.address, credentials=credentials) as client:
         await streaming(client)
         token = site.tokens["other-initiator"]
         with pytest.raises(PermissionDeniedError, match="other-initiator"):
             await client.open(name="store").__aenter__()
+
         async with (await streaming(client)).open(name="other"):
             pass
+
     assert len(traffic.starts) == 2
 
 
@@ -128,6 +133,7 @@ async def test_call_credentials_outlive_the_token_of_the_stream(site, monkeypatc
     monkeypatch.setattr("amends_coordinator.grpc_api.access.RECHECK_INTERVAL_S", 600)
     token = site.tokens["other-initiator"]
     credentials = call_credentials(site, lambda: token)
+
     async with site.coordinator(), site.participant(), SagaClient(site.address, credentials=credentials) as client:
         await streaming(client)
         token = site.tokens["shop"]

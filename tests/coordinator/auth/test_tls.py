@@ -117,6 +117,7 @@ async def test_sync_server_can_restrict_only_step_calls(site):
         port = server.add_secure_port("127.0.0.1:0", site.credentials(certificate="vault").for_server())
         site.address = f"127.0.0.1:{port}"
         server.start()
+
         try:
             async with site.channel() as other, site.channel(certificate="coordinator") as coordinator:
                 assert await other.unary_unary("/t.T/Echo")(b"a") == b"a"

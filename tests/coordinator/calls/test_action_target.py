@@ -55,18 +55,23 @@ async def test_compensation_prefers_the_instance_of_its_action() -> None:
     at_second = []
     rows = []
     directory = SimpleNamespace(instances=lambda **_: rows)
+
     async with listening(at_first) as first, listening(at_second) as second, caller_of(directory) as participants:
         (row,) = Directory(("bank-a",), first).instances(service="bank.Desk", participant="bank-a")
         rows.append(row)
         request = compensation(participant="bank-a", action_participant="bank-a")
+
         request = structs.replace(
             request, barrier=BarrierTerms(row_instances=(await participants.call(request)).instances)
         )
         rows[:] = [replace(row, instance_id="new", address=second)]
         assert (await participants.call(request)).row_withheld
+
         rows[:] = [replace(row, instance_id="new.checked", address=second)]
         assert not (await participants.call(request)).row_withheld
+
         rows.append(row)
         assert not any([(await participants.call(request)).row_withheld for _ in range(2)])
+
     targets = [[call["amends-action-target"] for call in calls] for calls in (at_first, at_second)]
     assert targets == [["same"] * 3, ["other"] * 2]

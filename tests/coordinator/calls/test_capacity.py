@@ -37,8 +37,10 @@ async def test_capacity_is_never_exceeded() -> None:
         await eventually(lambda: desk.has_begun(3), what="three are under way")
         made += await waiting(participants, desk, *(request(f"s-{n:02}") for n in range(3, 30)))
         assert participants.adapter.loads() == [("desk", 3, 27)]
+
         desk.gate.set()
         answers = await asyncio.gather(*made)
+
     assert {answer.outcome for answer in answers} == {Outcome.SUCCEEDED}
     assert desk.most_at_once == 3
     assert sorted(desk.begun) == [f"s-{n:02}" for n in range(30)]
@@ -79,6 +81,7 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
     ):
         directory.add("1", hung.address, capacity=1)
         made = calls(participants, request("s-0"))
+
         await eventually(lambda: hung.at_once == 1, what="the first is full")
         directory.add("2", other.address, capacity=2)
         made += calls(participants, *(request(f"s-{n}") for n in range(1, 3)))
@@ -89,6 +92,7 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
         for desk in (hung, other, late):
             desk.gate.set()
         answers = await asyncio.gather(*made)
+
     assert {answer.outcome for answer in answers} == {Outcome.SUCCEEDED}
     assert hung.begun == ["s-0"]
     assert late.begun == ["s-3"]
@@ -105,11 +109,13 @@ async def test_participants_have_capacities_of_their_own() -> None:
         directory.add("1", hung.address, capacity=1, participant="hung")
         directory.add("1", other.address, capacity=1, participant="other")
         made = calls(participants, request("s-0", participant="hung"))
+
         await eventually(lambda: hung.at_once == 1, what="it is full")
         made += await waiting(participants, hung, *(request(f"s-{n}", participant="hung") for n in range(1, 5)))
         other.gate.set()
         (answer,) = await asyncio.gather(*calls(participants, request("t", participant="other")))
         assert answer.outcome is Outcome.SUCCEEDED
+
         for task in made:
             task.cancel()
         await asyncio.gather(*made, return_exceptions=True)
@@ -121,6 +127,7 @@ async def test_waiting_call_for_a_removed_service_is_not_sent() -> None:
     async with listening(BlockingServer()) as desk, caller_of(directory) as participants:
         directory.add("1", desk.address, capacity=1)
         (first,) = calls(participants, request("s-0"))
+
         await eventually(lambda: desk.has_begun(1), what="it is full")
         gone, behind = await waiting(
             participants, desk, request("s-1", service="desk.Former"), request("s-2", timeout_us=2 * LONG_US)
@@ -128,6 +135,7 @@ async def test_waiting_call_for_a_removed_service_is_not_sent() -> None:
         directory.left.add("desk.Former")
         desk.gate.set()
         answers = await asyncio.wait_for(asyncio.gather(first, gone, behind), LONG_US / 2e6)
+
     assert [answer.outcome for answer in answers] == [Outcome.SUCCEEDED, Outcome.NOT_SENT, Outcome.SUCCEEDED]
     assert answers[1].message.startswith("participant desk doesn't serve desk.Former;")
     assert desk.begun == ["s-0", "s-2"]

@@ -67,12 +67,14 @@ def test_ca_bundle_validation_is_cached(folder: Path) -> None:
     secrets = Secrets(str(folder))
     (folder / "long.pem").write_bytes((folder / "ca.pem").read_bytes() * 1_000)
     unfit = TlsOptions(ca_file="long.pem", client_certificate_file="shop.pem", client_key_file="stranger.key")
+
     times_s: list[float] = []
     for _ in range(10):
         began_s = time.perf_counter()
         with pytest.raises(SecretError, match="must be a PEM certificate chain"):
             check_files(unfit, secrets)
         times_s.append(time.perf_counter() - began_s)
+
     first_s, *others_s = times_s
     assert sorted(others_s)[len(others_s) // 2] < first_s / 2
 

@@ -153,6 +153,7 @@ async def test_cancelled_call_and_repeated_release_leak_no_count(caller, directo
     async with listening(BlockingServer()) as desk:
         directory.add("1", desk.address, capacity=1)
         (held,) = calls(caller, CALL)
+
         await eventually(lambda: desk.has_begun(1), what="the call arrives")
         held.cancel()
         await asyncio.wait([held])
@@ -160,6 +161,7 @@ async def test_cancelled_call_and_repeated_release_leak_no_count(caller, directo
         slot.release()
         slot.release()
         slot = caller.reserve(CALL)
+
         assert caller.reserve(CALL).waits_for == "room in the capacity of desk"
         slot.release()
 

@@ -47,6 +47,7 @@ async def test_burst_spreads_over_connections(kind, tmp_path):
         certificate, key = Authority(tmp_path).issue("desk")
         credentials = grpc.ssl_server_credentials([(key.read_bytes(), certificate.read_bytes())])
         tls = TlsOptions(ca_file="ca.pem", server_name=HOST)
+
     async with (
         listening(BlockingServer(), credentials) as desk,
         caller_of(directory, secrets=Secrets(str(tmp_path))) as caller,
@@ -56,7 +57,9 @@ async def test_burst_spreads_over_connections(kind, tmp_path):
             desk.address,
             connection=None if kind == "registered" else StaticConnection(target=desk.address, tls=tls),
         )
+
         await burst(caller, desk, 150)
+
         assert max(desk.peers.values()) <= CALLS_PER_CHANNEL
         assert len(channels_of(caller)) <= 5
 
@@ -86,6 +89,7 @@ async def test_call_streams_and_pings_fit_beside_unary_calls(frames, monkeypatch
         first = next(channel for target, channel in opened if target == server.address)
         names = {f"hold-unary-{number}" for number in range(130)}
         made = [asyncio.create_task(call(**sku(name), attempt=2)) for name in names]
+
         await eventually(lambda: names <= set(handler.started), what="unary calls fill the first channel")
         monkeypatch.setattr(CallStream, "needs_successor", lambda *_: True)
         monkeypatch.setattr(CallStream, "call", lambda self, *rest: used.add(self) or stream_call(self, *rest))
@@ -93,6 +97,7 @@ async def test_call_streams_and_pings_fit_beside_unary_calls(frames, monkeypatch
             assert len(made) < 400, "a stream does not open"
             made.append(asyncio.create_task(call(**sku(name := f"hold-{len(made)}"))))
             await handler.reached(name)
+
         assert await first.unary_unary(PING)(b"", timeout=20).code() is grpc.StatusCode.UNIMPLEMENTED
         handler.release.set()
         assert {answer.outcome for answer in await asyncio.gather(*made)} == {Outcome.SUCCEEDED}
@@ -102,12 +107,14 @@ async def test_idle_spares_disconnect_and_serve_the_next_burst(monkeypatch):
     """The last spare has connected in advance, and has carried no call."""
     monkeypatch.setattr(channels, "SPARE_OPTIONS", [(name, 1_000) for name, _ in channels.SPARE_OPTIONS])
     directory = Directory()
+
     async with listening(BlockingServer()) as desk, caller_of(directory) as caller:
         directory.add("1", desk.address)
         await burst(caller, desk, 110)
         first, *spares = channels_of(caller)
         idle = [grpc.ChannelConnectivity.IDLE] * len(spares)
         await eventually(lambda: [each.get_state() for each in spares] == idle, what="the spares are idle", bound_s=15)
+
         assert first.get_state() == READY
         assert len(spares) >= 2
         await burst(caller, desk, 110)
@@ -118,6 +125,7 @@ async def test_slot_on_a_disconnected_spare_sends_nothing_there(monkeypatch):
     monkeypatch.setattr(channels, "CALLS_PER_CHANNEL", 2)
     directory = Directory()
     call = request("s")
+
     async with listening(BlockingServer()) as desk, caller_of(directory) as caller:
         directory.add("1", desk.address)
         await burst(caller, desk, 1)
@@ -126,6 +134,7 @@ async def test_slot_on_a_disconnected_spare_sends_nothing_there(monkeypatch):
             slot.release()
         (connection,) = caller.adapter._channels._connections.values()
         assert on_spare.channel is not connection.channel
+
         monkeypatch.setattr(on_spare.channel, "get_state", lambda **_: channels.FAILED)
         assert (await caller.attempt(call, on_spare)).outcome is Outcome.SUCCEEDED
         assert len(desk.peers) == 1

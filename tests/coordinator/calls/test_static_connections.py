@@ -91,6 +91,7 @@ async def test_without_its_secret_nothing_is_sent(tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_text("this is no certificate, but a s3cret")
     (tmp_path / "empty").write_text("\n")
     received: list[dict[str, str | bytes]] = []
+
     async with listening(received) as address:
         for tls, token_file, expected in (
             (TlsOptions(ca_file="gone.pem"), "", "gone.pem in the coordinator's secrets directory (No such file"),
@@ -105,6 +106,7 @@ async def test_without_its_secret_nothing_is_sent(tmp_path: Path) -> None:
             assert answer.message.startswith("participant bank can't be reached: ")
             assert expected in answer.message
             assert "s3cret" not in answer.message
+
     assert received == []
 
 

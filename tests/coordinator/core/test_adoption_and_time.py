@@ -39,6 +39,7 @@ def test_action_in_flight_is_retried_after_a_crash() -> None:
           saga COMMITTED
         """,
     )
+
     assert [attempt.node for attempt in saga.intents[0].attempts] == ["node-1", "node-2", "node-2", "node-1"]
     assert saga.intents[0].spent_us == 5 * SECOND
 
@@ -156,6 +157,7 @@ def test_adoption_after_the_deadline_runs_one_lookup() -> None:
           call reserve compensation #1
         """,
     )
+
     assert [intent.attempt for intent in saga.intents] == [1, 1, 1]
 
 
@@ -235,6 +237,7 @@ def test_timeout_drops_an_unsent_action() -> None:
           saga COMPENSATED, TIMED_OUT of the saga
         """,
     )
+
     assert not saga.unproven
 
 
@@ -272,6 +275,7 @@ def test_timeout_past_the_point_of_no_return_opens_one_dead_letter() -> None:
           dead letter: capture action BUDGET_SPENT
         """,
     )
+
     assert saga.state is SagaState.RUNNING
 
 
@@ -335,6 +339,7 @@ def test_adoption_clamps_times_from_the_future():
           saga COMMITTED
         """,
     )
+
     assert saga.deadline_time == at(110).now
     assert saga.ended_time >= saga.created_time
 

@@ -42,6 +42,7 @@ def test_rejection_compensates_earlier_steps_in_reverse() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.compensations_owed == 0
     assert not saga.unproven
     assert saga.failure is not None
@@ -74,6 +75,7 @@ def test_unsealed_refusal_after_unknown_is_compensated() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -93,6 +95,7 @@ def test_sealed_refusal_after_unknown_needs_no_compensation() -> None:
           saga COMPENSATED, FAILED_PRECONDITION of reserve
         """,
     )
+
     assert not saga.unproven
 
 
@@ -119,6 +122,7 @@ def test_sealed_lookup_proves_that_nothing_happened() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -168,6 +172,7 @@ def test_unsealed_not_found_leads_to_compensation_by_key() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -213,6 +218,7 @@ def test_action_parks_if_its_compensation_needs_the_missing_response() -> None:
           saga COMPENSATION_FAILED
         """,
     )
+
     assert saga.compensations_owed == 1
     assert saga.due_time is None
     assert [intent.direction for intent in saga.intents if intent.step == "reserve"] == ["ACTION"]
@@ -234,6 +240,7 @@ def test_rollback_under_a_barrier_is_proven() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -296,6 +303,7 @@ def test_unsettled_read_only_step_counts_as_rejected() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -380,6 +388,7 @@ def test_late_answers_are_dropped() -> None:
           nothing
         """,
     )
+
     assert saga.state is SagaState.COMPENSATED
 
 
@@ -424,6 +433,7 @@ def test_lookup_and_compensation_responses_are_stored() -> None:
           saga COMPENSATED
         """,
     )
+
     responses = {(intent.step, intent.direction): intent.response for intent in saga.intents}
     assert responses == {
         ("reserve", Direction.ACTION): b"done",

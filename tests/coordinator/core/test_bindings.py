@@ -31,6 +31,7 @@ def test_binding_failure_rejects_an_action_and_parks_a_compensation() -> None:
           dead letter: order compensation REFUSED
         """,
     )
+
     assert [intent.attempt for intent in saga.intents] == [1, 0, 0]
     assert saga.intents[1].attempts == ()
     assert {intent.last_error for intent in saga.intents[1:]} == {"the request can't be built: no such field"}
@@ -84,4 +85,5 @@ def test_binding_failure_rejects_a_pivot_and_parks_a_retriable_step() -> None:
           dead letter: capture action REFUSED
         """,
     )
+
     assert saga.intents[0].state is IntentState.PARKED

@@ -81,6 +81,7 @@ def test_five_thousand_attempts() -> None:
     """An outage of 5,000 attempts neither overflows nor leaves the cap, and costs nothing."""
     plan = dataclasses.replace(ACTION_RETRY, initial_delay_us=MILLISECOND, maximum_delay_us=20 * MILLISECOND)
     intent = an_intent()
+
     now = 0
     for attempt in range(1, 5_001):
         charged = charge(replace(intent, attempt=attempt), plan, NOT_SENT, at(now / SECOND, fraction=0.999))
@@ -88,6 +89,7 @@ def test_five_thousand_attempts() -> None:
         assert not charged.spent
         now += charged.delay_us
         intent = replace(an_intent(started=now), unsent_us=charged.unsent_us, spent_us=charged.spent_us)
+
     assert intent.spent_us == 0
     assert stalled(intent, plan)
 

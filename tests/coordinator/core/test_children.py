@@ -43,6 +43,7 @@ def test_parent_waits_until_its_child_commits() -> None:
           nothing
         """,
     )
+
     assert saga.intent("ship", ACTION).response == b"output"
 
 
@@ -122,7 +123,9 @@ def test_abort_is_no_error_but_terminate_names_the_child() -> None:
           ship action WAITING
         """,
     )
+
     aborting = decide(structs.replace(waiting, abort_requested=True), Woken(at(2))).saga.intent("ship", ACTION)
+
     assert aborting.attempt == 2
     assert aborting.last_error == ""
     terminated = decide_command(waiting, Terminate(at=at(2), reason="")).saga
@@ -257,6 +260,7 @@ def test_parked_call_keeps_the_output_and_ignores_an_older_report() -> None:
           saga COMMITTED
         """,
     )
+
     assert saga.intent("ship", ACTION).response == b"output"
 
 
@@ -324,6 +328,7 @@ def test_compensated_parent_stays_due_while_a_child_runs() -> None:
           apologize action WAITING
         """,
     )
+
     assert saga.due_time is not None
 
 
@@ -339,6 +344,7 @@ def test_nested_fan_outs_share_the_room_for_descendants() -> None:
         """,
     )
     assert parent_link(saga, saga.intent("ship.0", ACTION)).room == 2
+
     play(
         too_large,
         """

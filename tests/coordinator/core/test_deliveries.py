@@ -37,6 +37,7 @@ def test_child_stays_due_until_its_parent_has_the_outcome() -> None:
         delivered
         """,
     )
+
     assert saga.due_time is None
     assert saga.links.reported == "COMMITTED"
 
@@ -63,6 +64,7 @@ def test_failed_rollback_is_reported_but_is_no_rejection() -> None:
         delivered
         """,
     )
+
     assert result_of(saga).outcome is Outcome.UNKNOWN
     assert saga.dead_letters[0].id in result_of(saga).message
 
@@ -79,6 +81,7 @@ def test_need_for_an_operator_passes_through_each_generation() -> None:
         delivered
         """,
     )
+
     assert result_of(saga).message == "the child needs an operator"
 
 
@@ -114,5 +117,6 @@ def test_each_dead_letter_asks_for_one_notice() -> None:
         delivered
         """,
     )
+
     assert saga.due_time is None
     assert saga.links.notified == 2

@@ -37,6 +37,7 @@ def test_not_found_is_no_proof_where_the_action_is_known() -> None:
           dead letter: reserve compensation REFUSED
         """,
     )
+
     assert saga.attention_required
 
 
@@ -75,6 +76,7 @@ def test_continue_compensates_older_steps_past_a_parked_one() -> None:
       saga COMPENSATION_FAILED
     """,
     )
+
     assert saga.compensations_owed == 1
 
 
@@ -90,6 +92,7 @@ def test_halt_blocks_older_compensations() -> None:
       dead letter: reserve compensation BUDGET_SPENT
     """,
     )
+
     assert saga.compensations_owed == 2
 
 
@@ -111,6 +114,7 @@ def test_stalled_compensation_stays_owed_without_blocking() -> None:
       saga COMPENSATED
     """,
     )
+
     assert not saga.dead_letters
 
 
@@ -142,6 +146,7 @@ def test_wiring_faults_spend_the_budget() -> None:
           dead letter: reserve compensation NO_HANDLER
         """,
     )
+
     assert not saga.unproven
 
 
@@ -191,6 +196,7 @@ def test_custom_nothing_to_undo_codes(codes: str, said: str, *, settles: bool) -
           call pay compensation #1
         """,
     )
+
     undo = saga.intents[1]
     after = decide(saga, AttemptEnded(at(3), undo.step, undo.direction, undo.attempt, answer(said))).saga
     assert (after.intents[1].state is IntentState.NOTHING_TO_UNDO) is settles

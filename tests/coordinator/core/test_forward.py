@@ -33,6 +33,7 @@ def test_steps_run_in_order_and_commit() -> None:
           saga COMMITTED
         """,
     )
+
     assert saga.due_time is None
     assert saga.ended_time == saga.updated_time
     assert saga.failure is None
@@ -63,6 +64,7 @@ def test_retries_reuse_the_intent_and_key() -> None:
           saga COMMITTED
         """,
     )
+
     assert len(saga.intents) == 1
     assert [attempt.status_code for attempt in saga.intents[0].attempts] == [
         "DEADLINE_EXCEEDED",
@@ -114,6 +116,7 @@ def test_retry_of_an_unsent_or_refused_call_stays_proven() -> None:
           saga COMMITTED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -137,6 +140,7 @@ def test_lookup_recovers_an_unknown_action() -> None:
           call pay action #1
         """,
     )
+
     assert saga.intents[0].response == b"done"
 
 
@@ -166,6 +170,7 @@ def test_unknown_pivot_without_lookup_parks() -> None:
           nothing
         """,
     )
+
     assert saga.state is SagaState.RUNNING
     assert saga.attention_required
     assert saga.due_time is None
@@ -210,6 +215,7 @@ def test_refused_retriable_step_is_retried_then_parked() -> None:
           dead letter: capture action REFUSED
         """,
     )
+
     assert saga.state is SagaState.RUNNING
 
 
@@ -282,6 +288,7 @@ def test_outage_parks_nothing() -> None:
           call capture action #4
         """,
     )
+
     assert saga.intents[0].spent_us == 0
 
 
@@ -303,5 +310,6 @@ def test_abort_requested_after_the_pivot_only_opens_a_dead_letter() -> None:
           dead letter: capture action ABORT_TOO_LATE
         """,
     )
+
     assert [letter.last_error for letter in saga.dead_letters] == ["sorry", "sorry"]
     assert saga.attention_required

@@ -72,6 +72,7 @@ def test_rollback_waits_for_a_sibling_in_flight() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -98,6 +99,7 @@ def test_sibling_is_cancelled_as_unknown_after_the_grace() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -199,6 +201,7 @@ def test_abort_before_the_pivot_is_announced() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.point_of_no_return_passed
 
 
@@ -246,6 +249,7 @@ def test_abort_while_a_read_only_step_is_in_flight() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -270,6 +274,7 @@ def test_abort_while_an_action_waits() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -308,6 +313,7 @@ def test_halt_lets_started_branches_continue() -> None:
           saga COMPENSATION_FAILED
         """,
     )
+
     assert saga.compensations_owed == 2
 
 
@@ -348,6 +354,7 @@ def test_halt_blocks_unstarted_branches() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.compensations_owed == 0
 
 
@@ -386,6 +393,7 @@ def test_continue_blocks_no_branch() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.compensations_owed == 0
 
 
@@ -409,4 +417,5 @@ def test_simultaneous_key_expiry_opens_one_dead_letter_per_call() -> None:
           dead letter: pay action OUTCOME_UNKNOWN
         """,
     )
+
     assert len(saga.dead_letters) == 2

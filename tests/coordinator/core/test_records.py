@@ -76,6 +76,7 @@ def test_first_and_last_attempts_are_kept_whole() -> None:
         said = answer("not sent" if number % 2 else "UNAVAILABLE executed=no")
         saga = decide(saga, AttemptEnded(at(number * 10), RESERVE, Direction.ACTION, number, said)).saga
         saga = decide(saga, Woken(at(number * 10 + 8))).saga
+
     intent = saga.intents[0]
     assert [attempt.number for attempt in intent.attempts] == [*range(1, 6), *range(82, 102)]
     assert dict(intent.attempts_left_out) == {"UNAVAILABLE": 38, "NO_ANSWER": 38}
@@ -89,6 +90,7 @@ def test_intent_records_every_attempt() -> None:
     saga = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("DEADLINE_EXCEEDED"))).saga
     assert saga.intents[0].last_error == "it said DEADLINE_EXCEEDED"
     assert saga.intents[0].last_code == "DEADLINE_EXCEEDED"
+
     saga = decide(saga, Woken(at(2, node="node-2"))).saga
     saga = decide(saga, AttemptEnded(at(3), RESERVE, Direction.ACTION, 2, answer("OK"))).saga
     row = saga.intents[0]
@@ -153,7 +155,9 @@ def test_binding_failure_merges_into_the_original_decision() -> None:
     first = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
     pay = first.records.announced[0]
     second = decide(first.saga, BindingFailed(at(1), pay.step, pay.direction, "no such field"))
+
     both = first.followed_by(second)
+
     assert [type(instruction) for instruction in both.instructions] == [CallCompensation, WakeAt]
     assert [(row.step, row.direction, row.state) for row in both.records.intents] == [
         (RESERVE, Direction.ACTION, IntentState.SUCCEEDED),
@@ -191,7 +195,9 @@ def test_binding_failure_withdraws_sibling_calls() -> None:
     first = decide(saga, Started(at(0)))
     reserve, *beside = first.records.announced
     failed = BindingFailed(at(0), reserve.step, reserve.direction, "no such field", tuple(each.key for each in beside))
+
     both = first.followed_by(decide(first.saga, failed))
+
     assert both.saga.state is SagaState.COMPENSATED
     assert both.records.announced == ()
     assert [type(instruction) for instruction in both.instructions] == [Finish]
@@ -210,10 +216,12 @@ def test_binding_failure_compensates_a_sibling_instead_of_retrying_it() -> None:
     pay = next(row for row in first.records.announced if row.step == "pay")
     beside = tuple(row.key for row in first.records.announced if row is not pay)
     assert beside == ((RESERVE, Direction.ACTION),)
+
     both = first.followed_by(decide(first.saga, BindingFailed(at(2), pay.step, pay.direction, "no such field", beside)))
     undone = [(RESERVE, Direction.COMPENSATION), (StepName("book"), Direction.COMPENSATION)]
     assert sorted(row.key for row in both.records.announced) == sorted(undone)
     assert [type(instruction) for instruction in both.instructions] == [CallCompensation, CallCompensation, WakeAt]
+
     (reserve,) = (row for row in both.saga.intents if row.key == (RESERVE, Direction.ACTION))
     assert reserve.state == IntentState.UNKNOWN
     assert reserve.attempt == 1

@@ -58,6 +58,7 @@ def test_pivot_happened() -> None:
           saga COMMITTED
         """,
     )
+
     ship = saga.intents[1]
     assert ship.resolution == Resolution.HAPPENED
     assert ship.resolved_by == ACTOR
@@ -90,6 +91,7 @@ def test_pivot_resolved_as_not_happened_rolls_back() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.failure is not None
     assert saga.failure.message == "rosa found that it did not happen"
 
@@ -166,6 +168,7 @@ def test_did_not_happen_rejects_the_step() -> None:
           saga COMPENSATED
         """,
     )
+
     assert not saga.unproven
 
 
@@ -193,6 +196,7 @@ def test_undone_by_hand_rolls_back_the_other_steps() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.failure is not None
     assert saga.failure.message == "rosa found that it was undone by hand"
 
@@ -339,6 +343,7 @@ def test_waived_retriable_step_records_the_operator_and_commits() -> None:
           saga COMMITTED
         """,
     )
+
     assert saga.intents[0].resolved_by == ACTOR
 
 

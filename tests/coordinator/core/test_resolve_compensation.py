@@ -67,6 +67,7 @@ def test_compensation_that_did_not_happen_is_still_owed() -> None:
           refused: RESOLUTION_REFUSED
         """,
     )
+
     assert saga.compensations_owed == 1
 
 
@@ -96,6 +97,7 @@ def test_undone_by_hand_settles_a_compensation() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.compensations_owed == 0
 
 
@@ -154,6 +156,7 @@ def test_waived_on_compensated_step_keeps_the_saga_state() -> None:
         wake
         """,
     )
+
     assert saga.due_time is None
 
 
@@ -181,6 +184,7 @@ def test_resolving_a_late_abort_only_closes_its_dead_letter() -> None:
           saga COMMITTED
         """,
     )
+
     assert not saga.attention_required
 
 
@@ -227,6 +231,7 @@ def test_driver_failure_is_reported_once_and_can_only_be_retried() -> None:
           dead letter closed: saga DRIVER_FAILED
         """,
     )
+
     assert saga.state.ended
     assert not saga.attention_required
 
@@ -254,4 +259,5 @@ def test_resolved_timeout_dead_letter_is_not_reopened() -> None:
           saga COMMITTED
         """,
     )
+
     assert not saga.attention_required

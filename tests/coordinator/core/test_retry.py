@@ -159,6 +159,7 @@ def test_expired_action_key_needs_force_and_is_unproven() -> None:
           saga COMMITTED
         """,
     )
+
     assert saga.unproven
 
 
@@ -194,6 +195,7 @@ def test_expired_compensation_key_needs_force_and_is_unproven() -> None:
           saga COMPENSATED
         """,
     )
+
     assert saga.unproven
 
 
@@ -294,6 +296,7 @@ def test_sealed_lookup_makes_the_resolution_unnecessary() -> None:
           refused: LETTER_CLOSED
         """,
     )
+
     assert not saga.attention_required
 
 

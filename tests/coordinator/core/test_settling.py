@@ -35,6 +35,7 @@ def test_not_found_after_the_settle_delay_is_trusted_but_unproven() -> None:
           unproven: NO_LATE_ACTION of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -58,6 +59,7 @@ def test_action_found_after_the_settle_delay_is_compensated() -> None:
           call pay action #1
         """,
     )
+
     assert not saga.unproven
 
 
@@ -107,6 +109,7 @@ def test_added_rejected_codes_are_refusals() -> None:
           call reserve compensation #1
         """,
     )
+
     assert not saga.unproven
 
 
@@ -127,6 +130,7 @@ def test_removed_rejected_codes_are_unknown() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of pay
         """,
     )
+
     assert saga.unproven
 
 
@@ -165,6 +169,7 @@ def test_already_done_by_another() -> None:
           saga COMPENSATED, NOT_FOUND of reserve
         """,
     )
+
     assert not saga.unproven
 
 
@@ -192,6 +197,7 @@ def test_already_done_after_unknown_may_have_happened() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -215,6 +221,7 @@ def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
           unproven: UNKNOWN_ACTION_UNDONE of reserve
         """,
     )
+
     assert saga.unproven
 
 
@@ -244,6 +251,7 @@ def test_already_done_retriable_step_is_retried_then_parked() -> None:
           dead letter: capture action REFUSED
         """,
     )
+
     assert not saga.state.ended
 
 
@@ -325,6 +333,7 @@ def test_on_unknown_park_waits_until_the_saga_timeout() -> None:
           saga COMPENSATION_FAILED
         """,
     )
+
     assert saga.attention_required
 
 
@@ -353,6 +362,7 @@ def test_on_compensated_steps_never_change_the_saga_state() -> None:
           apologise action SUCCEEDED
         """,
     )
+
     assert saga.due_time is None
 
 

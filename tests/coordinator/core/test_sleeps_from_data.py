@@ -80,6 +80,7 @@ def test_sleep_past_the_point_of_no_return_postpones_the_timeout() -> None:
           nap action waits until 105s
         """,
     )
+
     assert saga.deadline_time == 195 * SECOND
     assert saga.format == 1
 
@@ -99,6 +100,7 @@ def test_sleep_past_the_point_of_no_return_may_exceed_the_timeout() -> None:
           nothing
         """,
     )
+
     assert saga.deadline_time == 5_099 * SECOND
     assert saga.format == 6
 
@@ -118,6 +120,7 @@ def test_only_a_sleep_that_an_older_node_refuses_needs_format_8(days: int, saga_
           nothing
         """,
     )
+
     assert saga.format == saga_format
     assert saga.deadline_time > days * 86_400 * SECOND
 

@@ -276,6 +276,7 @@ def test_on_dead_letter_is_the_only_step_of_a_derived_saga() -> None:
     parent = registered(definition(TRIP + HANDLER))
     assert resolve(parent) == parent
     assert parent.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_CONTINUE_EXTENDED
+
     trip, handler = map(compile_definition, Catalog().family(stored(parent)))
     assert trip.plan.failure_policy is FailurePolicy.CONTINUE
     assert handler.name == "dead-letter::trip"
@@ -283,6 +284,7 @@ def test_on_dead_letter_is_the_only_step_of_a_derived_saga() -> None:
     assert [(each.name, each.kind) for each in handler.plan.steps] == [("on_dead_letter", StepKind.RETRIABLE)]
     assert handler.plan.timeout_us == 30 * DAY_S * 1_000_000
     assert handler.plan.on_dead_letter is None
+
     notified = saga(handler, DeadLetterNotice(saga_id="trip-7", step="book").SerializeToString())
     expected = lodging_pb2.EverythingRequest(saga_id="trip-7")
     assert handler.bind(notified, "on_dead_letter", ACTION) == expected.SerializeToString()

@@ -80,6 +80,7 @@ def test_fields_of_every_form_are_copied() -> None:
         + 'bindings { target: "price.units" input: "nights" }'
         + 'bindings { target: "price.currency" input: "price.currency" }',
     )
+
     expected = lodging_pb2.EverythingRequest(
         wishes=["sea", "sun"],
         scores={"a": 1, "b": -2},
@@ -115,6 +116,7 @@ def test_bindings_are_written_over_literals() -> None:
         instalments=[money_pb2.Money(units=1)],
     )
     content = "".join(f"\\x{byte:02x}" for byte in literal.SerializeToString())
+
     request = built(
         lodging_pb2.Trip(wishes=["bound"], guest="Ada"),
         """
@@ -124,6 +126,7 @@ def test_bindings_are_written_over_literals() -> None:
         """,
         literals=f'literals {{ type_url: "x/{PACKAGE}.EverythingRequest" value: "{content}" }}',
     )
+
     assert request == lodging_pb2.EverythingRequest(wishes=["bound"], key="Ada", floor=7, photo=b"kept")
 
 
@@ -137,7 +140,9 @@ def test_bound_keys_match_the_metadata() -> None:
       compensation {{ method: "{SERVICE}/Everything" request {{ {bindings} }} }} }}
     """)
     running = saga(of, b"", intent("all", b"", b""))
+
     request = lodging_pb2.EverythingRequest.FromString(of.bind(running, StepName("all"), Direction.COMPENSATION))
+
     assert request.saga_id == "trip-1"
     assert request.key == "trip-1/all/compensation"
     assert request.action_key == "trip-1/all/action"
@@ -148,10 +153,12 @@ def test_key_uuids_differ_between_ledgers() -> None:
     """Covers S2."""
     assert key_uuid("default", "order-1042/reserve/action") == "cfd066db-eccf-5434-9af2-5a87dc4794d9"
     assert all(key_uuid("é", f"{n}") == str(uuid5(KEY_NAMESPACE, f"é/{n}")) for n in range(200))
+
     definitions = [
         Catalog(ledger_name=name).compiled(stored(registered(definition()))) for name in ("default", "staging")
     ]
     response = lodging_pb2.BookResponse(booking_id="b").SerializeToString()
+
     requests = [
         lodging_pb2.PayRequest.FromString(of.bind(saga(of, b"", intent("book", b"", response)), PAY, Direction.ACTION))
         for of in definitions
@@ -170,6 +177,7 @@ def test_compensation_and_lookup_copy_from_the_action() -> None:
     unknown = saga(of, b"", intent("book", asked, None))
     cancel = lodging_pb2.CancelRequest.FromString(of.bind(known, BOOK, Direction.COMPENSATION))
     assert cancel == lodging_pb2.CancelRequest(booking_id="b-7", guest="A. Lovelace", nights=2, invoice="ACME")
+
     find = lodging_pb2.FindBookingRequest.FromString(of.bind(unknown, BOOK, Direction.LOOKUP))
     assert find == lodging_pb2.FindBookingRequest(guest="Ada")
     with pytest.raises(BindingError, match="step book has no response"):
@@ -197,13 +205,17 @@ def test_the_output_is_built_from_the_steps() -> None:
         intent("book", b"", lodging_pb2.BookResponse(booking_id="b-7").SerializeToString()),
         intent("pay", b"", lodging_pb2.PayResponse(receipt_id="r-8").SerializeToString()),
     )
+
     output = of.output(done)
+
     assert output is not None
     assert lodging_pb2.Booked.FromString(output) == lodging_pb2.Booked(
         booking_id="b-7", receipt_id="r-8", saga_id="trip-1"
     )
+
     with pytest.raises(DamagedPayloadError, match="cannot build the saga's output"):
         of.output(saga(of, b"", intent("book", b"", b"\xff")))
+
     without = compiled(everything(""))
     assert without.output_type is None
     assert without.output(saga(without, b"")) is None
@@ -261,10 +273,12 @@ def test_equal_sagas_give_equal_bytes(scores: dict[str, int]) -> None:
     of = EVERYTHING
     inputs = {of.canonical_input(of.input_type, trip.SerializeToString()) for trip in (forwards, backwards)}
     assert len(inputs) == 1
+
     sent = {
         of.bind(saga(of, trip.SerializeToString()), StepName("all"), Direction.ACTION) for trip in (forwards, backwards)
     }
     assert len(sent) == 1
+
     request = lodging_pb2.EverythingRequest.FromString(sent.pop())
     assert request.scores == scores
     assert request.trip == forwards
@@ -281,10 +295,12 @@ def test_catalog_evicts_least_recently_used() -> None:
         written = definition()
         written.timeout.seconds = seconds
         definitions.append(stored(registered(written)))
+
     first, second, third = definitions
     kept = catalog.compiled(first)
     assert catalog.compiled(second).schema is kept.schema, "equal descriptors share a pool"
     assert catalog.compiled(first) is kept
+
     catalog.compiled(third)
     assert catalog.compiled(first) is kept
     assert catalog.plan(second) == compile_definition(second).plan
@@ -315,11 +331,13 @@ def test_cache_hit_does_not_wait_for_a_compilation() -> None:
     compiling = threading.Thread(target=lambda: catalog.compiled(cast("StoredDefinition", slow)), daemon=True)
     compiling.start()
     assert slow.asked.wait(timeout=30)
+
     found: list[CompiledDefinition | None] = []
     asking = threading.Thread(target=lambda: found.append(catalog.find(kept.name, kept.version)), daemon=True)
     asking.start()
     asking.join(timeout=10)
     assert found == [kept]
+
     slow.may_go_on.set()
     compiling.join(timeout=30)
     assert catalog.find(slow.name, DefinitionVersion(slow.version)) is not None

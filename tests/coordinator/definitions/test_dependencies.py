@@ -85,6 +85,7 @@ def test_on_compensated_steps_depend_only_on_each_other() -> None:
     )
     resolved = registered(definition(HEAD + step("a") + told))
     assert resolve(resolved) == resolved
+
     plan = compile_definition(stored(resolved)).plan
     assert [(each.name, each.after, each.kind) for each in plan.on_compensated] == [
         ("x", (), StepKind.RETRIABLE),
@@ -126,10 +127,12 @@ def test_rejectable_steps_precede_the_point_of_no_return(data: st.DataObject) ->
         if index and data.draw(st.booleans(), "says after"):
             one.after.extend(data.draw(st.lists(st.sampled_from([f"s{each}" for each in range(index)])), "after"))
             one.after_none = not one.after
+
     try:
         resolved = resolve(written, announced=[ANNOUNCED])
     except InvalidDefinitionError:
         return
+
     plan = compile_definition(stored(resolved)).plan
     descendants = {
         node.step.name: {each.name for at, each in enumerate(plan.steps) if node.later >> at & 1}

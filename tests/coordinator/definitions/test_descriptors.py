@@ -44,9 +44,11 @@ def test_missing_and_cyclic_imports_are_rejected() -> None:
     missing.file[0].message_type.add(name="A")
     with pytest.raises(DescriptorError, match=r"file 'b.proto', which 'a.proto' imports, is not among the descriptors"):
         Schema(missing).message("A")
+
     missing.file.add(name="b.proto", dependency=["a.proto"])
     with pytest.raises(DescriptorError, match="import cycle"):
         Schema(missing).message("A")
+
     chain = FileDescriptorSet(
         file=[
             FileDescriptorProto(name=f"{index}", dependency=[f"{index + 1}"] * (index < 5_000))
@@ -54,6 +56,7 @@ def test_missing_and_cyclic_imports_are_rejected() -> None:
         ]
     )
     chain.file[0].message_type.add(name="A")
+
     assert Schema(chain).message("A").full_name == "A"
 
 
@@ -101,10 +104,12 @@ def test_invalid_utf8_is_rejected() -> None:
         files.file[0].MergeFromString(broken)
         with pytest.raises(DescriptorError, match="file 0 contains invalid UTF-8"):
             services_of(files)
+
         written = definition()
         written.descriptors.CopyFrom(files)
         with pytest.raises(InvalidDefinitionError) as caught:
             resolve(written, announced=[files])
+
         assert Violation("descriptors.file[0]", "the file contains invalid UTF-8; regenerate it with protoc") in (
             caught.value.faults
         )

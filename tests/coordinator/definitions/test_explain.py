@@ -140,7 +140,9 @@ def test_field_sources() -> None:
       bindings {{ target: "action_key_uuid" saga: SAGA_FIELD_KEY_UUID }}
       bindings {{ target: "photo" default_value {{}} }} }} }}
     """
+
     _, found = shown(step, beside=f"steps {{ {HOLD} }}")
+
     assert found.participant == "chosen by input.guest"
     assert list(found.action.fields) == [
         "action_key_uuid = saga.key_uuid",

@@ -51,12 +51,14 @@ def test_both_checkers_follow_the_type_table(pair, rejected_by):
     saga.retriable("a", create())
     written = saga.definition()
     written.steps[0].action.request.bindings.add(target="x", input="x")
+
     rejected = []
     for check in (lambda: create(x=saga.input.x), lambda: resolve(written)):
         try:
             check()
         except (DefinitionError, InvalidDefinitionError) as error:
             rejected.append(type(error))
+
     expected = {
         "nobody": [],
         "registration": [InvalidDefinitionError],

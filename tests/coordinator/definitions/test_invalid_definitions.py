@@ -112,11 +112,13 @@ def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> N
     for _ in range(data.draw(st.integers(1, 3), "damages")):
         place = data.draw(st.integers(0, len(content) - 1), "place")
         content[place] = data.draw(st.integers(0, 255), "byte")
+
     damaged = pb.SagaDefinition()
     try:
         damaged.MergeFromString(bytes(content))
     except DecodeError:
         reject()
+
     try:
         resolved = resolve(damaged, announced=[ANNOUNCED])
     except InvalidDefinitionError as caught:
@@ -126,4 +128,5 @@ def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> N
         assert resolve(resolved) == resolved
         assert explain(resolved).version == resolved.version
         assert compile_definition(stored(resolved)).version == resolved.version
+
     event("faulty" if faults else "sound")

@@ -85,6 +85,7 @@ def test_invalid_response_value_does_not_block_the_commit() -> None:
     # proto2 doesn't look at text, so this is an answer that parses.
     assert of.parser(StepName("do"), Direction.ACTION)(b"\n\x01\xff")
     assert of.output(saga(of, b"", intent("do", b"", b"\n\x01\xff"))) == b""
+
     told = compile_definition(
         stored(
             resolve(
@@ -96,6 +97,7 @@ def test_invalid_response_value_does_not_block_the_commit() -> None:
             )
         )
     )
+
     assert told.output(saga(told, b"", intent("do", b"", b""))) == b"\n\x00\x10\x00"
 
 

@@ -84,7 +84,9 @@ def test_read_only_step_after_the_pivot_has_the_long_budget() -> None:
     reordered = definition()
     del reordered.steps[:]
     reordered.steps.extend(steps)
+
     resolved = registered(reordered)
+
     totals = {step.name: step.action.retry.total_timeout.seconds for step in resolved.steps}
     assert totals == {"book": 30, "before": 30, "pay": 30, "tell": 3_600}
 
@@ -110,6 +112,7 @@ def test_explicit_bindings_override_names() -> None:
     call.request.literals.value = b"\x2a\x04card"
     call.request.bindings.add(target="guest").default_value.SetInParent()
     call.request.bindings.add(target="reason", input="guest")
+
     resolved = registered(written).steps[0].compensation
     assert bindings(resolved) == {
         "booking_id": "step_response book booking_id",
@@ -154,22 +157,26 @@ def test_equal_content_has_one_version() -> None:
     expected = registered(definition()).version
     sent = definition()
     sent.descriptors.CopyFrom(ANNOUNCED)
+
     for file in sent.descriptors.file:
         file.source_code_info.location.add(leading_comments="a comment")
         for message in file.message_type:
             for field in message.field:
                 first, *rest = field.name.split("_")
                 field.json_name = first + "".join(part.capitalize() for part in rest)
+
     sent.descriptors.file.add(name="not_needed.proto", package="elsewhere")
     files = list(sent.descriptors.file)
     del sent.descriptors.file[:]
     sent.descriptors.file.extend(reversed(files))
     assert resolve(sent).version == expected
+
     shuffled = definition()
     request = shuffled.steps[0].action.request
     order = list(request.bindings)
     del request.bindings[:]
     request.bindings.extend(reversed(order))
+
     assert registered(shuffled).version == expected
 
 
@@ -177,6 +184,7 @@ def test_version_ignores_custom_options() -> None:
     """JSON drops unknown options, and serializers order known ones differently."""
     http = b"\x82\xd3\xe4\x93\x02\x03\x22\x01/"  # option (google.api.http) = { post: "/" }
     behind = definition()
+
     before = definition()
     for sent in (behind, before):
         sent.descriptors.CopyFrom(ANNOUNCED)
@@ -184,8 +192,10 @@ def test_version_ignores_custom_options() -> None:
         for options in (lodging.service[0].method[0].options, lodging.message_type[0].field[0].options):
             said = options.SerializeToString()
             options.ParseFromString(said + http if sent is behind else http + said)
+
     resolved = resolve(behind)
     assert resolve(before).version == resolved.version
+
     shown = json_format.MessageToJson(resolved, descriptor_pool=pool_of(resolved))
     assert "[amends.v1.step]" in shown
     assert resolve(json_format.Parse(shown, pb.SagaDefinition())).version == resolved.version
@@ -240,11 +250,14 @@ def test_invalid_descriptors_are_reported() -> None:
     twice = written.descriptors.file.add()
     twice.CopyFrom(lodging)
     twice.package = "other"
+
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(written)
+
     found = {fault.path: fault.description for fault in caught.value.faults}
     assert "appears twice with different content" in found[f"descriptors.file[{len(written.descriptors.file) - 1}]"]
     assert "file 'missing.proto', which 'definitions_test/v1/lodging.proto' imports," in found["input_type"]
+
     lodging.dependency.remove("missing.proto")
     with pytest.raises(InvalidDefinitionError, match="invalid file"):
         resolve(written)

@@ -54,10 +54,13 @@ def test_a_sleep_reads_a_python_field(field: str, form: str, value: object, expe
     built.sleep("rest", timedelta(seconds=1))
     written = built.definition()
     written.steps[0].CopyFrom(pb.Step(name="rest", **{form: {"input": field}}))
+
     resolved = resolve(written)
+
     sleep = compile_definition(stored(resolved)).plan.steps[0].form
     assert resolved.steps[0].kind == pb.STEP_KIND_WAIT
     assert sleep.is_until == (form == "sleep_until")
+
     given, unset = (to_message(Reminder, each).SerializeToString() for each in (Reminder(**{field: value}), Reminder()))
     assert sleep.read_us(Payloads(given, lambda *_: None)) == expected_us
     with pytest.raises(UnreadableResponseError, match=f"input.{field} is not set"):

@@ -67,6 +67,7 @@ def test_annotations_fill_unset_options() -> None:
     assert step.compensation.idempotency_window_us == 2 * HOUR_US
     assert step.lookup is not None
     assert step.lookup.idempotency_window_us == 0
+
     resolved = registered(definition(held())).steps[0]
     assert list(resolved.action.added_rejected_codes) == [annotations_pb2.STATUS_CODE_DATA_LOSS]
     assert resolved.on_unknown == pb.ON_UNKNOWN_COMPENSATE
@@ -146,6 +147,7 @@ def test_barrier_does_not_span_services() -> None:
     lodging.service.add().CopyFrom(lodging.service[0])
     lodging.service[1].name = "OtherService"
     written.steps[0].compensation.method = f"{PACKAGE}.OtherService/Free"
+
     step = compile_definition(stored(resolve(written))).plan.steps[0]
     assert step.guarantee is Guarantee.KEY
     assert not step.lookup_seals
@@ -204,6 +206,7 @@ def test_plan_marks_responses_that_are_read() -> None:
     assert not first(f"{HEAD} {book} {unread}").response_read
     assert first(f"{HEAD} {book} {unread} {told}").response_read
     assert first(f"{HEAD} {book} }}").response_read, "its own compensation, by name"
+
     asked = 'bindings { target: "guest" step_response { step: "a" path: "booking_id" } }'
     later = f'steps {{ name: "b" kind: STEP_KIND_PIVOT action {{ method: "{SERVICE}/Book" }} lookup {{ method: '
     later += f'"{SERVICE}/FindBooking" request {{ {asked} }} }} }}'
@@ -243,13 +246,17 @@ def test_failure_fields_are_bound() -> None:
     why = Failure(
         step=A, reason="DECLINED", status_code="FAILED_PRECONDITION", message="no", time=saga(of, b"").created_time
     )
+
     last = lodging_pb2.EverythingRequest.FromString(of.bind(failed(of, why), StepName("t"), Direction.ACTION))
+
     assert last.key == "DECLINED"
     assert last.saga_id == "no"
     assert last.action_key == "a"
     assert last.action_key_uuid == "FAILED_PRECONDITION"
+
     undo = lodging_pb2.CancelRequest.FromString(of.bind(failed(of, why, "a"), A, UNDO))
     assert undo.reason == "no"
+
     nobody = Failure(step=None, reason="", status_code="", message="", time=why.time)
     for unknown in (nobody, None):
         empty = of.bind(failed(of, unknown), StepName("t"), Direction.ACTION)
@@ -283,6 +290,7 @@ def test_definition_stored_by_an_earlier_release_compiles() -> None:
     for call in (each for step in resolved.steps for each in (step.action, step.compensation, step.lookup)):
         if call.HasField("retry"):  # That release limited requested delays to `maximum_delay`.
             call.retry.ClearField("maximum_requested_delay")
+
     assert of.plan.steps == compile_definition(stored(resolved)).plan.steps
     assert of.plan.on_compensated == ()
     assert of.plan.timeout_us == now.timeout_us

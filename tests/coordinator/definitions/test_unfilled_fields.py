@@ -47,6 +47,7 @@ def test_renamed_undo_field_is_reported() -> None:
 def test_message_suggests_fixes() -> None:
     with pytest.raises(InvalidDefinitionError) as caught:
         registered(definition(step(call("Vacate"), lookup=call("FindStay"))))
+
     place, _, refund, stay = (fault.description for fault in caught.value.faults)
     assert place == (
         "nothing fills place: neither the action's response nor its request has a field of that name and type; "

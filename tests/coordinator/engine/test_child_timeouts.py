@@ -136,6 +136,7 @@ async def test_wait_beside_a_held_call_has_its_timeout_from_the_release(cluster)
 async def test_event_after_the_release_does_not_extend_the_timeout(cluster, event):
     settings = SLOW | {"heartbeat_interval_s": 20, "lease_ttl_s": 100}
     node = await cluster.add(**settings)
+
     await start_held(node, EVERYTHING, above(child_of("wait")), 5)
     await wait(50)
     if event == "restart":
@@ -144,6 +145,7 @@ async def test_event_after_the_release_does_not_extend_the_timeout(cluster, even
     else:
         await node.engine.commands.place_hold(EVERYTHING, ACTOR)
         await node.engine.commands.release_hold(EVERYTHING, ACTOR)
+
     await wait(13)
     assert states(cluster) == {COMPENSATED: 2}
 
@@ -211,10 +213,13 @@ async def test_ancestors_wait_for_the_operator_of_a_restored_child(cluster, form
     saga = child_of(lost, at_most_once=True)
     if generations == 2:
         saga = above(saga, "middle", minutes=4, form=form)
+
     node = await restored_during_a_call(cluster, above(saga, minutes=5, form=form))
     await wait(12)
+
     assert states(cluster) == {RUNNING: generations + 1}
     assert not cluster.saga().dead_letters
+
     (letter,) = cluster.saga("s" + "~kid" * generations).dead_letters
     await node.engine.commands.resolve(letter.id, ACTOR, resolution=Resolution.HAPPENED, response=b"")
     await wait(1)

@@ -129,13 +129,17 @@ async def test_retention_keeps_a_child_until_its_parent_has_the_output(cluster):
     node = await cluster.add(takes(1), retention_s=5)
     outage = [True]
     fail(node.ledger, "append_command", lambda _: outage)
+
     await start_parent(node)
     await asyncio.sleep(60)
+
     assert cluster.saga("s~kid").state == COMMITTED
     assert cluster.store.records["s~kid"].stored.purged is None
+
     output = cluster.saga("s~kid").output
     outage.clear()
     assert (await node.end("s")).saga.output == output != b""
+
     await asyncio.sleep(60)
     assert cluster.store.records["s~kid"].stored.purged is not None
 
@@ -173,11 +177,13 @@ async def test_parent_names_the_dead_letter_and_continues_after_the_repair(clust
     await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(600)
     call = cluster.saga().intent("kid", ACTION)
+
     (letter,) = cluster.saga("s~kid").dead_letters
     assert cluster.saga().state == SagaState.COMPENSATING
     assert call.state == IntentState.WAITING
     assert letter.id in call.last_error
     assert node.participants.sides("s") == ["first/action#1"]
+
     node.participants.answer = succeed
     await node.engine.commands.retry(letter.id, ACTOR, forced=False)
     assert (await node.end("s")).saga.state is COMPENSATED
@@ -195,6 +201,7 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
     first.ledger.is_down = True
     second = await cluster.add()
     await asyncio.sleep(600)
+
     assert [call.key for call in second.participants.calls] == ["s~kid~dead-letter-1/on_dead_letter/action"]
     assert cluster.saga("s~kid").state == SagaState.COMPENSATION_FAILED
     assert cluster.saga("s~kid").due_time is None
@@ -233,11 +240,13 @@ async def test_operator_cannot_state_the_outcome_of_a_terminated_sagas_child(clu
 
     with pytest.raises(CommandRefusedError, match="child saga s~kid is RUNNING"):
         await resolve("UNDONE_BY_HAND")
+
     if child_state is COMPENSATED:
         await node.engine.commands.abort("s~kid", ACTOR)
     await asyncio.sleep(70)
     for finding in ("HAPPENED", "DID_NOT_HAPPEN"):
         with pytest.raises(CommandRefusedError, match=f"child saga s~kid is {child_state}"):
             await resolve(finding)
+
     await resolve("UNDONE_BY_HAND")
     assert cluster.saga().intent("kid", ACTION).resolution is Resolution.UNDONE_BY_HAND

@@ -149,5 +149,6 @@ async def test_retry_that_was_scheduled_a_day_ahead_runs_after_a_restart(tmp_pat
         release.set()
         while (await intents(node))[1].in_flight:
             await pause()
+
     async with running_engine(open_ledger(url), node="node-2") as node:
         assert (await node.end("s")).saga.state is SagaState.COMMITTED

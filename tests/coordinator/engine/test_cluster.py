@@ -25,14 +25,18 @@ async def test_partitioned_node_is_replaced_after_its_lease(cluster, offset_s):
     """S7, S12, L1: the adopter's wall clock may be off by more than the saga's timeout."""
     first = await cluster.add(takes(5))
     second = await cluster.add(offset_s=offset_s)
+
     await start_two_steps(first)
     first.ledger.is_down = True
     await asyncio.sleep(LEASE_S - 0.1)
+
     assert cluster.fenced == []
     assert not second.engine.membership.is_oldest
+
     await asyncio.sleep(2.2)
     assert cluster.saga().state is SagaState.COMMITTED
     assert second.engine.membership.is_oldest
+
     first.ledger.is_down = False
     with pytest.raises(NodeFencedError):
         await first.running
@@ -57,10 +61,12 @@ async def test_takeover_that_an_exiting_driver_notices_is_no_failure(cluster):
     first.ledger.load = load_at_exit
     first.ledger.is_down = True
     first.engine.request_reload("s")
+
     await asyncio.sleep(2 * LEASE_S)
     first.ledger.is_down = False
     with pytest.raises(NodeFencedError):
         await first.running
+
     await cluster.aclose()
     assert loads == ["s"]
     assert first.telemetry.failures == []
@@ -109,12 +115,14 @@ async def test_takeover_needs_only_a_release_a_claim_and_a_write(cluster):
 
     first = await cluster.add(takes(60))
     second = await cluster.add()
+
     await start_two_steps(first)
     first.ledger.is_down = True
     second.ledger.delay_s = lambda: 0.4
     for name in ("release_orphans", "reschedule_future", "claim", "append"):
         setattr(second.ledger, name, recorded(name, getattr(second.ledger, name)))
     await asyncio.sleep(3 * LEASE_S)
+
     takeover = order[order.index("release_orphans") :]
     assert takeover[:3] == ["release_orphans", "claim", "append"]
     assert cluster.saga().state is SagaState.COMMITTED
@@ -161,12 +169,14 @@ async def test_drain_leaves_no_unknown_outcome(cluster):
     """S12: the drain outlasts the lease, and one saga is still being inserted when it begins."""
     leaving = await cluster.add(takes(20))
     staying = await cluster.add()
+
     await start_two_steps(leaving)
     leaving.ledger.delay_s = lambda: 0.1
     late = asyncio.create_task(start_two_steps(leaving, "late"))
     await asyncio.sleep(0.15)
     await asyncio.gather(leaving.engine.stop(30), late)
     assert cluster.fenced == []
+
     await leaving.ledger.close()
     for saga_id in ("s", "late"):
         saga = (await staying.engine.wait(saga_id, timeout_s=2)).saga
@@ -183,17 +193,21 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
 
     leaving = await cluster.add(answer, idle_unload_s=0)
     staying = await cluster.add()
+
     for saga_id in ("slow", "quick", "retried"):
         await start_two_steps(leaving, saga_id)
     await asyncio.sleep(0.001)
     stopping = asyncio.create_task(leaving.engine.stop(70))
     await asyncio.sleep(2)
+
     assert [cluster.saga(name).state for name in ("quick", "retried")] == [SagaState.COMMITTED] * 2
     assert staying.participants.sides("quick") == ["b/action#1"]
+
     await asyncio.sleep(50)
     assert cluster.store.clock() - leaving.engine.last_pass_time <= 10**6, "AmendsSweeperStuck must not fire"
     assert not stopping.done()
     assert staying.participants.sides("slow") == []
+
     await stopping
     await leaving.ledger.close()
     assert (await staying.end("slow")).saga.state is SagaState.COMMITTED
@@ -233,13 +247,16 @@ async def test_only_the_saga_that_crashes_nodes_is_dead_lettered(cluster):
         node.ledger.is_down = True
         await node.engine.stop(0)
         node = await cluster.add(answer)
+
     await asyncio.sleep(60)
     assert not crashed.is_set()
     assert {(cluster.saga(name).state, cluster.saga(name).dead_letters) for name in "abyz"} == {
         (SagaState.COMMITTED, ())
     }
+
     (letter,) = cluster.saga("m-poison").dead_letters
     assert letter.reason is DeadLetterReason.DRIVER_FAILED
+
     await node.engine.commands.retry(letter.id, ACTOR, forced=False)
     assert (await node.end("m-poison")).saga.state is SagaState.COMMITTED
 
@@ -299,6 +316,7 @@ async def test_nodes_share_a_capacity_without_exceeding_it(cluster, capacity):
     jitter = random.Random(capacity)
     nodes = []
     loads = []
+
     for name in "xyz":
         ledger = NetworkedLedger(cluster.store)
         await ledger.open(name, plans=None)

@@ -110,11 +110,13 @@ async def loaded(node: RunningEngine) -> StoredSaga:
 async def test_command_is_decided_again_after_a_conflict() -> None:
     ledger = ContestedLedger()
     participant = Lookups()
+
     async with running_engine(ledger, answer=participant.answer) as node:
         letter = await parked(node)
         ledger.contests = 3
         await node.engine.commands.terminate(SAGA, ADA)
         assert ledger.asked == 4
+
         (entry,) = (await ledger.list_audit_entries(SAGA, limit=9, before=None)).entries
         assert entry.verb == "TerminateSaga"
         assert entry.claimed_actor == "ada"
@@ -137,12 +139,14 @@ async def test_endless_conflicts_raise_saga_busy() -> None:
 async def test_closing_a_dead_letter_is_not_reported_as_opening() -> None:
     received: list[str] = []
     participant = Lookups()
+
     async with running_engine(MemoryLedger(), answer=participant.answer, plant=received.append) as node:
         letter = await parked(node)
         participant.lookup = FOUND
         with pytest.raises(CommandRefusedError) as caught:
             await node.engine.commands.resolve(letter, ADA, resolution=Resolution.DID_NOT_HAPPEN, response=None)
         assert caught.value.refusal is Refusal.ACTION_HAPPENED
+
         end = await node.end("s")
         assert end.saga.state is SagaState.COMMITTED
         assert end.saga.intents[0].state is IntentState.SUCCEEDED

@@ -167,6 +167,7 @@ async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
         with pytest.raises(LedgerUnavailableError):
             await node.start("other")
         assert node.participants.sides("s") == ["a/action#1"]
+
         away.clear()
         stored = await node.end("s")
         assert stored.saga.state is COMMITTED
@@ -190,6 +191,7 @@ async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
         await node.ledger.put_definition(request.definition)
         await node.engine.start(request)
         found = await node.end("s")
+
         assert found.saga.state is COMMITTED
         assert node.participants.sides("s") == ["a/action#1", "b/action#1", "b/action#2"]
         first, second = found.saga.intents[1].attempts
@@ -337,6 +339,7 @@ async def test_stop_answers_waiters_without_the_ledger() -> None:
         away.set()
         await node.engine.stop(0)
         stored = await asyncio.wait_for(waiting, 10)
+
         assert stored is not None
         assert stored.saga.state is SagaState.RUNNING
 

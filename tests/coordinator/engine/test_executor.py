@@ -105,6 +105,7 @@ async def test_decisions_of_one_saga_never_overlap() -> None:
         await answered.wait()
         ledger.gate.set()
         end = await node.end("s")
+
         assert end.saga.state is SagaState.COMMITTED
         assert [letter.reason for letter in end.saga.dead_letters] == [DeadLetterReason.TIMED_OUT]
         assert ledger.most == 1
@@ -151,9 +152,11 @@ async def test_early_reload_request_is_handled_after_adoption() -> None:
     async with running_engine(ledger, answer=answer, max_running_sagas=1) as node:
         loop = asyncio.get_running_loop()
         ledger.claimed = lambda saga_id: loop.call_soon(node.engine.request_reload, saga_id)
+
         await node.start("first")
         await node.start("s")  # waits in the ledger for room
         released.set()
+
         assert (await node.end("s")).saga.state is SagaState.COMMITTED
         assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
@@ -195,4 +198,5 @@ async def test_saga_claimed_during_stop_gets_no_executor() -> None:
         await ledger.has_claimed.wait()
         await node.engine.stop(BOUND_S)
         ledger.may_answer.set()
+
     assert node.participants.sides("s") == []

@@ -50,6 +50,7 @@ async def test_repeated_failures_open_one_dead_letter(monkeypatch: pytest.Monkey
         await asyncio.wait_for(opened.wait(), 30)
         found = await node.end("s")
         assert found.saga.state is SagaState.COMMITTED
+
         (letter,) = found.saga.dead_letters
         assert letter.reason is DeadLetterReason.DRIVER_FAILED
         assert letter.step is None
@@ -77,6 +78,7 @@ async def test_retry_restarts_the_executor_and_resets_its_failures(monkeypatch: 
         mended.set()
         found = await node.ledger.load(SagaId("s"))
         assert found is not None
+
         (letter,) = found.saga.dead_letters
         await node.engine.commands.retry(letter.id, Actor(actor="a", claimed_actor="", reason="mended"), forced=False)
         ended = await node.end("s")
@@ -100,9 +102,11 @@ async def test_refused_write_opens_a_dead_letter(monkeypatch: pytest.MonkeyPatch
         await node.start("s", "a", "b")
         await node.start("t", "a", "b")
         assert (await node.end("t")).saga.state is SagaState.COMMITTED
+
         await asyncio.wait_for(received.wait(), 30)
         found = await node.ledger.load(SagaId("s"))
         assert found is not None
+
         (letter,) = found.saga.dead_letters
         assert letter.reason == DeadLetterReason.DRIVER_FAILED
         assert found.saga.state == SagaState.RUNNING

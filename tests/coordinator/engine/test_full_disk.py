@@ -68,10 +68,13 @@ async def test_full_disk_suspends_sagas_without_calls_or_rollbacks(tmp_path: Pat
         await answered.wait()
         Disk.pages = 1
         full.set()
+
         with pytest.raises(LedgerUnavailableError, match="the disk is full"):
             await node.start("new", payload=LARGE)
+
         assert node.participants.sides("s") == ["a/action#1"]
         assert node.participants.sides("new") == []
+
         Disk.pages = 1_000_000
         assert (await node.end("s")).saga.state is SagaState.COMMITTED
         assert node.participants.sides("s") == ["a/action#1", "b/action#1"]

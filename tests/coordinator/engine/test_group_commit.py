@@ -119,6 +119,7 @@ async def test_concurrent_sagas_share_transactions(tmp_path: Path) -> None:
                 await all_decided(ledger, times=decision)
             if decision < DECISIONS:
                 await eventually(lambda: together.waiting == AT_ONCE, what="all have called their next step")
+
         assert all(isinstance(end, Committed) for end in await asyncio.gather(*runs))
         after = ledger.statistics
         assert after.decisions - before.decisions == AT_ONCE * DECISIONS

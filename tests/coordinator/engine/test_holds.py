@@ -28,14 +28,17 @@ async def test_hold_pauses_calls_on_every_node_without_cost(cluster, key):
     """L1: the hold lasts three retry budgets, and the saga is neither in memory nor written meanwhile."""
     first = await cluster.add(takes(3))
     second = await cluster.add()
+
     await start_two_steps(first)
     await second.engine.commands.place_hold(key, ACTOR)
     await asyncio.sleep(5)
     held = cluster.saga()
     await asyncio.sleep(60)
+
     assert cluster.saga() == held
     assert first.running_sagas == 0
     assert first.participants.sides("s") == ["a/action#1"]
+
     (intent,) = held.pending
     assert intent.last_error == f"{key.queue.name}: test"
     assert intent.spent_us == 0
@@ -65,10 +68,12 @@ async def test_overlapping_holds_survive_a_crash(cluster):
     second = await cluster.add()
     await asyncio.sleep(30)
     assert (await second.ledger.measure(clock().now() + 10**9)).oldest_due_time is None
+
     await second.engine.commands.release_hold(EVERYTHING, ACTOR)
     await asyncio.sleep(5)
     assert cluster.saga().intents[0].last_error == "on hold (participant steps): test"
     assert first.participants.calls == second.participants.calls == []
+
     await second.engine.commands.release_hold(PARTICIPANT, ACTOR)
     assert (await second.end("s")).saga.state is SagaState.COMMITTED
 
@@ -86,8 +91,10 @@ async def test_rollback_starts_under_a_hold_and_its_compensations_wait(cluster, 
     if cause == "ABORTED":
         await node.engine.commands.abort("s", ACTOR)
     await asyncio.sleep(60)
+
     assert cluster.saga().state == SagaState.COMPENSATING
     assert cluster.saga().failure.reason == cause
+
     await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     assert (await node.end("s")).saga.state is SagaState.COMPENSATED
     assert node.participants.sides("s") == ["a/action#1", "a/compensation#2"]
@@ -100,10 +107,12 @@ async def test_hold_covers_a_stopped_participant(cluster):
     directory = node.engine._context.directory
     directory.names = {service: [], "": []}
     directory.away = {service: ["steps"]}
+
     for key in (PARTICIPANT._replace(target="misspelt"), PARTICIPANT):
         await node.engine.commands.place_hold(key, ACTOR)
     await start_two_steps(node)
     await asyncio.sleep(2)
+
     (intent,) = cluster.saga().intents
     assert intent.last_error == "on hold (participant steps): test"
     assert intent.unsent_us == 0

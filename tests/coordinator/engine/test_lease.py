@@ -45,10 +45,12 @@ async def test_lease_counts_from_the_start_of_the_latest_write() -> None:
     clock.seconds = 105.0
     seen.append(lease.holds)
     assert seen == [False, True, False]
+
     waiting = asyncio.create_task(lease.held())
     lease.renew(94.0)
     await pause()
     assert not waiting.done(), "a write that began too long ago proves nothing"
+
     lease.renew(104.0)
     await asyncio.wait_for(waiting, 10)
 
@@ -82,12 +84,14 @@ async def test_call_waits_for_a_heartbeat_after_the_lease_expires() -> None:
     """S7, L1."""
     ttl_s = 0.2
     ledger = StallingLedger(lease_ttl_s=ttl_s)
+
     async with running_engine(ledger, lease_ttl_s=ttl_s, heartbeat_interval_s=0.02) as node:
         await node.start("s", "a", "b")
         await asyncio.wait_for(ledger.written.wait(), 30)
         outages = node.telemetry.outages
         await eventually(lambda: node.telemetry.outages > outages + 3, what="heartbeats were tried after the write")
         assert node.participants.sides("s") == ["a/action#1"]
+
         ledger.awake.set()
         assert (await node.end("s")).saga.state is SagaState.COMMITTED
         assert node.participants.sides("s") == ["a/action#1", "b/action#1"]

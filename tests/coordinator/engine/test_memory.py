@@ -44,6 +44,7 @@ async def test_backlog_runs_in_order_within_the_limit() -> None:
         for number in range(MANY):
             assert (await node.end(f"s-{number}")).saga.state is SagaState.COMMITTED
         first = [call.saga_id for call in node.participants.calls if call.step == "a"]
+
     assert len(first) == len(set(first)) == MANY
     assert most <= ROOM
     places = [abs(place - int(saga_id.removeprefix("s-"))) for place, saga_id in enumerate(first)]
@@ -67,6 +68,7 @@ async def test_new_sagas_do_not_starve_the_backlog() -> None:
             await node.start(f"s-{number}")
         ends = [await node.end(f"s-{number}") for number in range(6)]
         order = [call.saga_id for call in node.participants.calls if call.step == "a"]
+
     assert order == [f"s-{number}" for number in range(6)]
     assert all(stored.saga.state is SagaState.COMMITTED for stored in ends)
 
@@ -110,6 +112,7 @@ async def test_wait_ends_on_timeout_cancellation_and_stop() -> None:
         assert now is not None
         assert now.saga.state is SagaState.RUNNING
         assert await node.engine.wait(SagaId("nobody"), timeout_s=10) is None
+
         gone = asyncio.create_task(node.engine.wait(SagaId("s"), timeout_s=10))
         stays = asyncio.create_task(node.engine.wait(SagaId("s"), timeout_s=10))
         await pause()
@@ -117,8 +120,10 @@ async def test_wait_ends_on_timeout_cancellation_and_stop() -> None:
         await pause()
         await node.engine.stop(0.01)
         received = await stays
+
         assert received is not None
         assert received.saga.state is SagaState.RUNNING
+
         with pytest.raises(StoppingError):
             await node.start("late")
 
@@ -136,11 +141,13 @@ async def test_next_node_finishes_the_sagas_of_a_stopped_node() -> None:
         await asyncio.gather(*(node.start(f"s-{n}") for n in range(20)))
         await eventually(lambda: len(node.participants.calls) == 40, what="all are in step b")
     called = list(node.participants.calls)
+
     async with running_engine(MemoryLedger(first.store), node=NodeId("node-2")) as later:
         for number in range(20):
             stored = await later.end(f"s-{number}")
             assert stored.saga.state is SagaState.COMMITTED
             assert later.participants.sides(f"s-{number}") == ["b/action#2"]
+
     assert node.participants.calls == called
 
 
@@ -166,6 +173,7 @@ async def test_ended_sagas_leak_no_executors_or_tasks() -> None:
         impatient.clear()
         await eventually(lambda: not saga_tasks(), what="tasks have ended")
         gc.collect()
+
         assert not [each for each in gc.get_objects() if type(each) is Executor]
 
 

@@ -36,6 +36,7 @@ async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, c
     if cause in ("signal", "timeout"):
         saga.wait_for("approval", DoResponse, timeout=MINUTE)
         saga.retriable("b", Do(name="b"), timeout=HOUR)
+
     if cause != "start":
         first = await cluster.add(takes(3_000 if cause == "crash" else 0))
         if cause == "hold":
@@ -45,6 +46,7 @@ async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, c
         first.running.cancel()
         await first.engine.stop(0)
         first.ledger.abandon()
+
     most = 0
 
     async def answer(request):
@@ -60,9 +62,11 @@ async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, c
         await node.engine.commands.signal(str(name), ACTOR, step="approval", payload=b"")
     await asyncio.sleep(15)
     assert node.running_sagas == ADMITTED
+
     await start_many(node, order(), ["small"])
     await asyncio.sleep(0.01)
     assert cluster.saga("small").state is SagaState.COMMITTED
+
     await asyncio.sleep(20 * (MANY // ADMITTED + 1))
     assert states(cluster)[SagaState.COMPENSATED if cause == "timeout" else SagaState.COMMITTED] >= MANY
     assert most <= BUDGET * 2 // 3
@@ -84,6 +88,7 @@ async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_me
     saga = Saga("approval", input=ScenarioInput, timeout=HOUR)
     saga.wait_for("approval", DoResponse, timeout=MINUTE)
     node = await cluster.add(takes(100), max_running_bytes=BUDGET)
+
     await start_many(node, saga, ["waits"], 400_000)
     await asyncio.sleep(1)
     await start_many(node, order(), ["hog"], 400_000)
@@ -92,6 +97,7 @@ async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_me
         await node.engine.commands.signal("waits", ACTOR, step="approval", payload=b"")
     await asyncio.sleep(10)
     assert cluster.saga("waits").state is SagaState.RUNNING
+
     await asyncio.sleep(60)
     assert cluster.saga("waits").state is state
 
@@ -106,12 +112,14 @@ async def test_signal_is_accepted_after_the_timeout_of_a_saga_that_waits_for_mem
         saga.pivot("pivot", Do(name="pivot"))
     saga.wait_for("approval", DoResponse, timeout=MINUTE)
     node = await cluster.add(takes(100), max_running_bytes=BUDGET)
+
     await start_many(node, saga, ["waits"], 400_000)
     await asyncio.sleep(1 if is_timely else 101)
     await start_many(node, order(), ["hog"], 400_000)
     arrival_time = node.engine.commands._context.clock.now() if is_timely else None
     await asyncio.sleep(70)
     assert not cluster.saga("waits").dead_letters, "no driver has acted on the timeout"
+
     await node.engine.commands.signal("waits", ACTOR, step="approval", payload=b"", arrival_time=arrival_time)
     await asyncio.sleep(70)
     assert cluster.saga("waits").state is SagaState.COMMITTED
@@ -161,9 +169,11 @@ async def test_sagas_that_grow_are_evicted_at_no_cost(cluster):
     node = await cluster.add(answer, max_running_bytes=BUDGET)
     await start_many(node, saga, range(12))
     await asyncio.sleep(60)
+
     assert states(cluster) == {SagaState.COMMITTED: 12}
     assert len(node.participants.calls) == 12 * 6
     assert max(sizes) < BUDGET
+
     memory = node.engine._context.memory
     assert memory.small.used_bytes == 0
     assert memory.large.used_bytes == 0
@@ -192,6 +202,7 @@ async def test_slow_participants_leave_memory_to_the_others(cluster, size, count
     node = await cluster.add(only_slow_ones_wait, max_running_bytes=2 * BUDGET)
     waiting = through("fast")
     waiting.wait_for("approval", DoResponse, timeout=HOUR)
+
     await start_many(node, waiting, ["aborted"], min(size, 40_000))
     await asyncio.sleep(1)
     for number, participants in enumerate(hogs):
@@ -201,8 +212,10 @@ async def test_slow_participants_leave_memory_to_the_others(cluster, size, count
     await start_many(node, through("other"), ["large"], 40_000)
     await node.engine.commands.abort("aborted", ACTOR)
     await asyncio.sleep(0.5)
+
     assert states(cluster)[SagaState.COMMITTED] == 2
     assert cluster.saga("aborted").state is SagaState.COMPENSATED
+
     await asyncio.sleep(120)
     assert states(cluster)[SagaState.COMMITTED] == 2 + count * len(hogs)
     assert not node.engine._context.quotas._quotas

@@ -82,6 +82,7 @@ async def test_rollback_reaches_a_child_under_a_hold(cluster, generations, key, 
     await wait(30 * MINUTE)
     await node.engine.commands.release_hold(key, ACTOR)
     await wait(2 * MINUTE)
+
     assert states(cluster) == {COMPENSATED}
     assert node.participants.calls == []
 
@@ -92,6 +93,7 @@ async def test_timeout_reaches_a_child_under_a_hold(cluster):
     saga = new("parent", timeout=12 * MINUTE)
     saga.read_only("first", Do(name="first"))
     saga.step("kid", payment()(saga.input)).compensated_by(Undo(name="kid"))
+
     await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     await start_parent(node, saga)
     await wait(5 * MINUTE)
@@ -99,6 +101,7 @@ async def test_timeout_reaches_a_child_under_a_hold(cluster):
     await wait(2 * MINUTE)
     await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     await wait(30 * MINUTE)
+
     assert states(cluster) == {COMPENSATED}
     assert cluster.saga().failure.reason == "TIMED_OUT"
     assert node.participants.sides("s~kid") == []
@@ -144,15 +147,18 @@ async def test_abort_marks_the_descendants_that_a_restore_has_paused(cluster):
 async def test_hold_on_a_definition_covers_its_running_descendants(cluster, generations, name):
     node = await cluster.add(**SLOW)
     key = HoldKey(HoldScope.DEFINITION, name)
+
     await start_parent(node, family(generations))
     await start_parent(node, payment(), "alone")
     await wait(MINUTE)
     await node.engine.commands.place_hold(key, ACTOR)
     await wait(30 * MINUTE)
+
     child_id = "s" + "~kid" * generations
     assert node.participants.sides(child_id) == []
     assert cluster.saga("alone").state == COMMITTED
     assert cluster.store.records[child_id].waits_for == key.queue
+
     await node.engine.commands.release_hold(key, ACTOR)
     await wait(2 * MINUTE)
     assert states(cluster) == {COMMITTED}
@@ -241,6 +247,7 @@ async def test_explicit_timeout_applies_even_if_it_equals_the_default(cluster, m
     saga.wait_for("ordered", ScenarioInput)
     saga.step("kid", child(saga.input)).compensated_by(Undo(name="kid"))
     node = await cluster.add(**SLOW)
+
     await start_parent(node, saga)
     await wait(90 * MINUTE)
     await node.engine.commands.signal("s", ACTOR, step="ordered", payload=b"")
@@ -248,6 +255,7 @@ async def test_explicit_timeout_applies_even_if_it_equals_the_default(cluster, m
     with suppress(CommandRefusedError):
         await node.engine.commands.signal("s~kid", ACTOR, step="approved", payload=b"")
     await wait(2 * MINUTE)
+
     assert states(cluster) == {end}
     assert bool(node.participants.calls) == (end is COMMITTED)
 
@@ -276,11 +284,13 @@ async def test_nearest_handler_is_called_once(cluster, handlers, called, is_deta
             each.on_dead_letter(Do(name="page"), retry=Retry(maximum_refusal_count=1))
     middle.retriable("kid", child.detached(middle.input) if is_detached else child(middle.input))
     saga.pivot("kid", middle(saga.input))
+
     await start_parent(first, saga)
     await asyncio.sleep(1)
     first.ledger.is_down = True
     second = await cluster.add(lambda _: asyncio.sleep(0, REFUSED))
     await wait(10 * MINUTE)
+
     (letter,) = cluster.saga("s~kid~kid").dead_letters
     pages = [cluster.saga(each) for each in cluster.store.records if "dead-letter" in each]
     notices = [(each.plan.name, DeadLetterNotice.FromString(each.input).dead_letter_id) for each in pages]
@@ -303,6 +313,7 @@ async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minute
     saga = above(slow_child())
     saga.sleep("afterwards", 30 * MINUTE)
     saga.pivot("ship", Do(name="ship"))
+
     await start_parent(node, saga)
     await wait(3 * HOUR)
     await node.engine.commands.signal("s~kid", ACTOR, step="approved", payload=b"")
@@ -310,6 +321,7 @@ async def test_default_timeout_waits_for_a_child_after_a_restore(cluster, minute
     await pause(node, 6 * HOUR)
     await wait(40 * MINUTE)
     assert states(cluster) == {SagaState.RUNNING}
+
     await wait(80 * MINUTE)
     assert states(cluster) == {COMMITTED}
     assert node.participants.sides("s") == ["ship/action#1"]
@@ -322,11 +334,13 @@ async def test_default_timeout_still_ends_a_parent_after_a_restore(cluster):
     saga = family(1)
     saga.sleep("afterwards", 70 * MINUTE)
     saga.wait_for("nobody", ScenarioInput, timeout=90 * MINUTE)
+
     await start_parent(node, saga)
     await wait(5 * MINUTE)
     await pause(node, 6 * HOUR)
     await wait(120 * MINUTE)
     assert cluster.saga().state is SagaState.RUNNING
+
     await wait(15 * MINUTE)
     assert cluster.saga().state == COMPENSATED
     assert cluster.saga().failure.reason == "TIMED_OUT"

@@ -77,9 +77,11 @@ async def test_task_continues_after_its_call_is_cancelled() -> None:
         await hanging.called.wait()
         await node.engine.commands.abort(SAGA, ADA)
         end = await node.end("s")
+
         assert end.saga.state is SagaState.COMPENSATION_FAILED, "b's answer never came, and its undo needs it"
         assert node.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
         assert hanging.cut.is_set()
+
         await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
         assert node.telemetry.failures == []
 
@@ -88,6 +90,7 @@ async def test_losing_ownership_cancels_the_call() -> None:
     """S7."""
     hanging = Hanging()
     ledger = MemoryLedger()
+
     async with running_engine(ledger, answer=hanging.answer) as node:
         await node.start("s", "a", "b")
         await hanging.called.wait()
@@ -96,6 +99,7 @@ async def test_losing_ownership_cancels_the_call() -> None:
         node.engine.request_reload(SAGA)
         await asyncio.wait_for(hanging.cut.wait(), 10)
         await eventually(lambda: not tasks_of_the_saga(), what="the driver has exited")
+
         assert node.running_sagas == 0
         assert node.telemetry.failures == []
 
@@ -177,5 +181,6 @@ async def test_stop_during_the_last_answer_raises_no_error(turns: int) -> None:
         for task in driving:
             task.cancel()
         await asyncio.gather(*driving, return_exceptions=True)
+
         assert tasks_of_the_saga() == set()
         assert node.telemetry.failures == []

@@ -161,8 +161,10 @@ async def test_best_effort_step_waits_for_a_participant_that_replies(cluster, pl
     if place != "first":
         saga.retriable("mail", work(Job()), **options)
     node = await cluster.add(answer, max_running_sagas=8)
+
     ids = await start(node, saga, MANY, staggered=False)
     await asyncio.sleep(1.5 * MANY / 4 * call_s + 4)  # the quota is four sagas
+
     assert {cluster.saga(each).intent("mail", Direction.ACTION).state for each in ids} == {IntentState.SUCCEEDED}
 
 
@@ -191,6 +193,7 @@ async def test_time_under_a_hold_is_not_an_outage(cluster):
     world = World("unavailable")
     key = HoldKey(HoldScope.PARTICIPANT, "down")
     node = await cluster.add(world)
+
     await start(node, best_effort("after the pivot"))
     await asyncio.sleep(0.3)
     await node.engine.commands.place_hold(key, ACTOR)
@@ -198,6 +201,7 @@ async def test_time_under_a_hold_is_not_an_outage(cluster):
     await node.engine.commands.release_hold(key, ACTOR)
     await asyncio.sleep(1.5)
     world.outage = None
+
     assert (await node.end("s0")).saga.intent("mail", Direction.ACTION).state is IntentState.SUCCEEDED
 
 
@@ -274,10 +278,12 @@ async def test_stalled_lookups_do_not_keep_the_refund_waiting(cluster):
     items = saga.for_each("stock", saga.input.names, lambda _: work(Job()), participant="down", **LIMITS)
     items.compensated_by(undo(Job()), by_key=True).looked_up_by(find(Job()), **LIMITS)
     node = await cluster.add(answer)
+
     await start(node, saga, items=8)
     await asyncio.sleep(1)
     await node.engine.commands.abort("s0", ACTOR)
     await asyncio.sleep(LATEST_S)
+
     assert "pay/compensation#1" in node.participants.sides("s0")
 
 

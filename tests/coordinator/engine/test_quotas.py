@@ -97,10 +97,12 @@ async def test_hung_participant_uses_only_its_quota() -> None:
         for number in range(MANY):
             await start(node, f"slow-{number}", "slow")
         assert gate.inside <= SHARE < node.running_sagas == SHARE + HEAD
+
         for number in range(MANY):
             await start(node, f"quick-{number}", "quick")
             assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
         assert node.running_sagas == SHARE + HEAD
+
         gate.open.set()
         await all_commit(node, "slow")
         assert gate.most <= SHARE
@@ -121,8 +123,10 @@ async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> Non
             what="sagas beyond the quota are unloaded",
         )
         assert gate.inside in (SHARE - 1, SHARE)
+
         await start(node, "late", "quick")
         assert (await node.end("late")).saga.state is SagaState.COMMITTED
+
         gate.open.set()
         await all_commit(node, "slow")
         assert gate.most <= SHARE
@@ -133,16 +137,19 @@ async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
     """L1, L2."""
     gate = Gate("slow", "stuck")
     ledger = MemoryLedger()
+
     async with running_engine(ledger, answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
             await start(node, f"slow-{number}", "slow", "stuck", side_by_side=True)
         for number in range(MANY):
             await start(node, f"quick-{number}", "quick")
             assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+
         passed_time = node.engine.last_pass_time
         await eventually(lambda: node.engine.last_pass_time != passed_time, what="the sweeper has looked again")
         begun = [saga_id for saga_id, record in ledger.store.records.items() if record.stored.saga.begun]
         assert sum(saga_id.startswith("slow") for saga_id in begun) == SHARE + HEAD
+
         gate.open.set()
         await all_commit(node, "slow")
 
@@ -151,6 +158,7 @@ async def test_recovery_respects_quotas() -> None:
     """L1, L2."""
     gate = Gate()
     ledger = MemoryLedger()
+
     async with running_engine(ledger, answer=gate.answer, max_running_sagas=10 * MANY) as node:
         for number in range(MANY):
             await start(node, f"slow-{number}", "slow")
@@ -161,11 +169,14 @@ async def test_recovery_respects_quotas() -> None:
         for number in range(SHARE):
             await start(node, f"quick-{number}", "quick")
             assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+
         assert again.inside == SHARE
         assert node.running_sagas == SHARE + HEAD
+
         again.open.set()
         for number in range(MANY):
             assert (await node.end(f"slow-{number}")).saga.state is SagaState.COMMITTED
+
     assert again.most == SHARE
 
 
@@ -195,6 +206,7 @@ async def test_abort_bypasses_a_full_quota() -> None:
         async with asyncio.timeout(10):
             await node.engine.commands.abort(SagaId(last), person)
             assert (await node.end(last)).saga.state is SagaState.COMPENSATED
+
         assert not node.participants.sides(last)
         gate.open.set()
 
@@ -236,12 +248,15 @@ def test_consecutive_failures_throttle_and_each_reply_adds_a_saga() -> None:
     for answer in (*(OK, LOST, OK, NOT_SENT) * 5, *(TURNED_AWAY,) * 20, *(TRY_LATER,) * 20, *(LOST,) * 9):
         bank.record(answer, 1.0, 100)
     assert not bank.throttle
+
     bank.record(NOT_SENT, 2.0, 100)
     assert bank.throttle == silence.PROBE_LIMIT
     assert bank.since_s == 1.0
+
     bank.record(OK, 3.0, 100)
     assert bank.throttle == silence.PROBE_LIMIT + 1
     assert bank.since_s == 3.0
+
     for _ in range(100):
         bank.record(OK, 4.0, 100)
     assert not bank.throttle
@@ -272,16 +287,20 @@ def test_reservation_holds_one_place_per_participant_until_released() -> None:
     first.move((bank, shop))
     second.move((bank,))
     third.move((bank,))
+
     assert first.held == (bank, shop)
     assert second.held == (bank,)
     assert third.held == ()
     assert quotas.is_wanted(bank)
+
     second.move((bank,))
     assert not freed
+
     second.move(())
     third.move((bank,))
     assert len(freed) == 1
     assert third.held == (bank,)
+
     for each in (first, second, third):
         each.move(())
     assert quotas.saga_count == 0
@@ -307,8 +326,10 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
     for queue in queues:
         quotas.add_to_backlog(queue, 1, size_bytes)
     assert quotas.begin_claim() == dict.fromkeys(queues, 1)
+
     loaded = {queue: load(queue) for queue in queues}
     assert [reservation.admitted({queue: 1}) for queue, (_, reservation) in loaded.items()] == [(), ()]
+
     for share, reservation in loaded.values():
         reservation.move(())
         memory.remove(share)
@@ -317,6 +338,7 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
     memory.remove(share)
     quotas.add_to_backlog(healthy := key("shop", "s.Shop/Sell"), 1, size_bytes)
     assert quotas.begin_claim() == {**dict.fromkeys(queues, 0), healthy: 1}
+
     calling.move(())
     assert quotas.begin_claim() == dict.fromkeys((*queues, healthy), 1)
 
@@ -331,6 +353,7 @@ def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
         backlogs.begin_claim()
         backlogs.add(arrival, 9, 1)
         backlogs.end_claim({queue: 2}, {queue: places}, is_whole=is_whole)
+
     assert backlogs.first_place(queue) == 7
     backlogs.begin_claim()
     backlogs.add(other, 9, 1)
@@ -354,10 +377,12 @@ async def test_several_hung_participants_leave_room_for_the_others(slow: tuple[s
             for number in range(ROOM):
                 await start(node, f"{name}-{number}", name)
         assert node.running_sagas < ROOM
+
         for number in range(ROOM):
             await start(node, f"quick-{number}", "quick")
         for number in range(ROOM):
             assert (await node.end(f"quick-{number}")).saga.state is SagaState.COMMITTED
+
         gate.open.set()
         for name in slow:
             for number in range(ROOM):

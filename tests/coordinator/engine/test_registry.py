@@ -168,12 +168,15 @@ async def test_rolling_deploy_routes_by_each_instances_services(bench: Bench) ->
     files.file[-1].service.add(name="NewService")
     new = f"{files.file[-1].package}.NewService"
     old_process = announcement(instance="i-1", files=files)
+
     new_process = announcement(instance="i-2", files=files, services=(SERVICE, new), address="127.0.0.1:2")
     for each in (old_process, new_process, old_process, new_process, old_process):
         await bench.registry.announce(each)
         assert {row.instance_id for row in bench.registry.instances(service=new, participant="")} <= {"i-2"}
+
     assert bench.addresses() == ["127.0.0.1:1", "127.0.0.1:2"]
     assert bench.registry.may_serve("shop", new)
+
     await bench.registry.withdraw("shop", "i-2")
     assert not bench.registry.may_serve("shop", new)
 

@@ -50,6 +50,7 @@ async def test_exiting_driver_ignores_a_reload_request() -> None:
         for _ in range(TURNS):
             await asyncio.sleep(0)
         assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
+
         stored = await node.ledger.load(SagaId("s"))
         assert stored is not None
         assert stored.saga.abort_requested
@@ -102,8 +103,10 @@ async def test_abort_during_the_insert_reaches_the_executor(*, again: bool) -> N
         await ledger.written.wait()
         assert not again or not (await node.start("s", "a")).started
         assert await node.engine.commands.abort(SagaId("s"), SOMEBODY) is not None
+
         ledger.gate.set()
         assert (await starting).started
+
         async with asyncio.timeout(BOUND_S / 2):
             await node.end("s")
 
@@ -129,5 +132,6 @@ async def test_abort_reaches_the_executor_after_the_client_disconnects() -> None
         ledger.gate.set()
         async with asyncio.timeout(BOUND_S):
             end = await node.end("s")
+
         assert end.saga.state is SagaState.COMPENSATION_FAILED, "its answer never came, and the undo needs it"
         assert node.participants.sides("s") == ["a/action#1"]

@@ -88,6 +88,7 @@ async def test_placing_the_hold_is_retried_for_one_lease(cluster):
 async def test_signal_timeout_keeps_what_was_left(cluster, signalled):
     saga = order()
     saga.wait_for("approval", DoResponse, timeout=2 * MINUTE)
+
     await start(node := await cluster.add(), saga)
     node = await restore(cluster, node)
     if signalled == "under the hold":
@@ -97,6 +98,7 @@ async def test_signal_timeout_keeps_what_was_left(cluster, signalled):
     if signalled == "after the release":
         await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
     await asyncio.sleep(10)
+
     failure = cluster.saga().failure
     assert (failure.reason if failure else cluster.saga().state) == (
         "SIGNAL_TIMED_OUT" if signalled == "never" else SagaState.COMMITTED
@@ -107,13 +109,16 @@ async def test_signal_timeout_keeps_what_was_left(cluster, signalled):
 async def test_restored_saga_only_counts_an_ignored_signal(cluster):
     saga = order()
     saga.wait_for("approval", DoResponse, timeout=2 * MINUTE, until=lambda response: is_set(response.name))
+
     await start(node := await cluster.add(), saga)
     node = await restore(cluster, node)
     before = cluster.store.records["s"].stored
     await node.engine.commands.signal("s", ACTOR, step="approval", payload=b"")
+
     after = cluster.store.records["s"].stored
     assert after.paused_time == before.paused_time
     assert replace(after.saga, intents=before.saga.intents) == before.saga
+
     await release(node)
     await asyncio.sleep(70)
     assert cluster.saga().failure.reason == "SIGNAL_TIMED_OUT"
@@ -156,13 +161,16 @@ async def test_operator_decides_a_call_that_cannot_be_repeated(cluster, options,
     """S4: the saga may have committed in the lost time. Its timeout waits for the operator, then starts over."""
     saga = order(2 * MINUTE, **options)
     saga.step("b", Do(name="b"), timeout=HOUR).compensated_by(Undo(name="b"), by_key=True)
+
     await start(node := await cluster.add(takes(LOST_S)), saga)
     await release(node := await restore(cluster, node, answer=takes(100)))
     await asyncio.sleep(250)
+
     (letter,) = cluster.saga().dead_letters
     assert cluster.saga().state == SagaState.RUNNING
     assert letter.step == "a"
     assert node.participants.calls == []
+
     await node.engine.commands.resolve(letter.id, ACTOR, resolution=resolution, response=b"")
     await asyncio.sleep(110)
     assert cluster.saga().state is state
@@ -179,6 +187,7 @@ async def test_commands_under_the_hold_take_effect_at_the_release(cluster):
     await node.engine.commands.retry(letter.id, ACTOR, forced=False)
     await asyncio.sleep(100)
     assert node.participants.calls == []
+
     await release(node)
     await asyncio.sleep(3)
     assert cluster.saga().state == SagaState.COMPENSATED
@@ -232,6 +241,7 @@ async def test_operator_decides_when_the_client_does_not_return(cluster, role, d
         await node.engine.commands.abort("s", ACTOR)
     else:
         await node.engine.commands.terminate("s", ACTOR)
+
     await asyncio.sleep(10)
     saga = cluster.saga()
     state = {"commit": "COMMITTED", "abort": "COMPENSATED", "terminate": "COMPENSATION_FAILED"}[decision]

@@ -112,6 +112,7 @@ async def test_large_family_is_deleted_in_batches_with_its_root_last() -> None:
             await ledger.start(new(replace(saga(f"s~{number}"), links=Links(parent=Parent(saga_id="s")), **ended)))
         await ledger.start(new(replace(saga("s"), **ended)))
         await eventually(lambda: node.telemetry.deleted == [MANY + 1], what="all are deleted")
+
     assert [len(batch) for batch in ledger.batches] == [100, 100, 100, 51]
     assert ledger.batches[-1][-1] == "s"
     assert ledger.store.records == {}

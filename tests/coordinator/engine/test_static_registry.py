@@ -44,9 +44,11 @@ async def test_static_participants_outlive_restarts(bench: Bench) -> None:
     await bench.registry.put_static(static())
     again = await bench.restarted()
     (row,) = again.instances(service=SERVICE, participant="bank")
+
     assert row.address == "dns:///bank.example:443"
     assert row.capacity == 7
     assert row.connection == CONNECTION
+
     (listed,) = again.participants()
     assert listed.instances == ()
     assert listed.connection == CONNECTION
@@ -74,11 +76,13 @@ async def test_static_and_announced_participants_cannot_share_a_name(bench: Benc
     await bench.registry.put_static(static("bank"))
     with pytest.raises(NameTakenError, match=r"participant bank is static"):
         await bench.registry.announce(announcement("bank"))
+
     await bench.registry.announce(announcement("shop"))
     with pytest.raises(NameTakenError, match=r"participant shop announces itself"):
         await bench.registry.put_static(static("shop"))
     with pytest.raises(NotStaticError, match=r"participant shop announces itself"):
         await bench.registry.remove_static("shop")
+
     bench.clock.advance(LEASE_US)
     await bench.registry.put_static(static("shop"))
     _, instances = await bench.ledger.participants()
@@ -121,11 +125,13 @@ async def test_invalid_service_name_is_rejected(bench: Bench) -> None:
 async def test_undescribed_services_are_rejected(bench: Bench) -> None:
     with pytest.raises(UndescribedServicesError, match=r"a\.B"):
         await bench.registry.put_static(replace(static(), services=("a.B",)))
+
     messages_only = files_of(typed_pb2.DESCRIPTOR)
     for file in messages_only.file:
         file.ClearField("service")
     with pytest.raises(UnclearServicesError, match="describe no service"):
         await bench.registry.put_static(replace(static(), descriptors=messages_only))
+
     crowded = scenario_files()
     crowded.file[-1].service.extend(ServiceDescriptorProto(name=f"S{number}") for number in range(64))
     with pytest.raises(UnclearServicesError, match="describe 65 services; name those"):

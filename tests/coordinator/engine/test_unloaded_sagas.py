@@ -58,6 +58,7 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     """L1: an unloaded saga still wakes for its signal, an abort or its timeout after its node has left."""
     saga = order()
     saga.wait_for("approval", DoResponse, timeout=WAIT)
+
     await start(node := await cluster.add(), saga)
     node = await hand_over(cluster, node, how)
     if wake == "signal":
@@ -67,6 +68,7 @@ async def test_saga_that_waits_for_a_signal(cluster, how, wake):
     else:
         await asyncio.sleep(WAIT_S - 2 * HANDOVER_S - 1)
         assert cluster.saga().state is SagaState.RUNNING
+
     await asyncio.sleep(2.5)
     assert cluster.saga().state is (SagaState.COMMITTED if wake == "signal" else SagaState.COMPENSATED)
 
@@ -83,6 +85,7 @@ async def test_saga_that_waits_to_call(cluster, how, cause):
     node = await cluster.add(answer)
     saga = order(retry=Retry(initial_delay=2 * WAIT, maximum_delay=2 * WAIT, total_timeout=HOUR))
     saga.retriable("b", Do(name="b"), retry=Retry(total_timeout=timedelta(seconds=10)))
+
     if cause == "hold":
         await node.engine.commands.place_hold(EVERYTHING, ACTOR)
     await start(node, saga)
@@ -91,6 +94,7 @@ async def test_saga_that_waits_to_call(cluster, how, cause):
         await node.engine.commands.release_hold(EVERYTHING, ACTOR)
     elif cause == "dead letter":
         await node.engine.commands.retry(cluster.saga().dead_letters[0].id, ACTOR, forced=False)
+
     if cause != "dead letter":
         await asyncio.sleep(max(0, cluster.saga().due_time - cluster.store.clock()) / 1e6)
     await asyncio.sleep(1.5)

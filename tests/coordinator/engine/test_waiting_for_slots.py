@@ -194,10 +194,12 @@ async def test_waiting_call_is_dropped_by_a_rollback(cluster, cause, index):
     saga = Saga("late", input=Letter, timeout=60 * SECOND)
     saga.step("send", send(Letter())).compensated_by(recall(Letter()), by_key=True)
     node = await room.join(cluster)
+
     saga_id = (await start(node, saga, 3 * HEAD))[index]
     if cause == "abort":
         await node.engine.commands.abort(saga_id, ACTOR)
     await asyncio.sleep(1 if cause == "abort" else 62)
+
     ended = cluster.saga(saga_id)
     assert ended.state == SagaState.COMPENSATED
     assert not ended.unproven
@@ -263,6 +265,7 @@ async def test_best_effort_step_is_skipped_only_if_its_participant_is_silent(clu
     saga.retriable("send", send(Letter()), best_effort=True, retry=Retry(total_timeout=5 * SECOND), timeout=SECOND * 2)
     room = Mailroom(int(why == "replies"), full=Full("room", is_rate=why == "rate"))
     node = await room.join(cluster)
+
     if why != "replies":  # a call of another method hangs
         node.participants.answer = lambda request: asyncio.sleep(1_000 * request.method.endswith("Sell"), OK)
         await start(node, sale(), prefix="hung")
@@ -270,6 +273,7 @@ async def test_best_effort_step_is_skipped_only_if_its_participant_is_silent(clu
     await asyncio.sleep(8 if why == "silent" else 100)
     room.capacity = 1
     await asyncio.sleep(count)
+
     calls = [call_of(cluster, each) for each in ids]
     assert {(call.state, call.attempt) for call in calls} == {
         (IntentState.FAILED if why == "silent" else IntentState.SUCCEEDED, 1)
@@ -292,6 +296,7 @@ async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
     room = Mailroom(0)
     hold = HoldKey(HoldScope.PARTICIPANT, "steps")
     node = await room.join(cluster)
+
     ids = await start(node, mail(), 2 * ROOM)
     await node.engine.commands.place_hold(hold, ACTOR)
     await asyncio.sleep(60)
@@ -300,6 +305,7 @@ async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
     room.replies = [NOT_SENT] * 20
     await asyncio.sleep(20)
     assert {cluster.store.records[each].stored.version for each in ids[ROOM // 2 :]} == {1}
+
     room.capacity = 50
     await asyncio.sleep(30)
     assert {cluster.saga(each).state for each in ids} == {SagaState.COMMITTED}
@@ -312,6 +318,7 @@ async def test_outage_and_hold_leave_the_backlog_untouched(cluster):
 async def test_participant_restart_leaves_the_backlog_untouched(cluster, saga, successor):
     room = Mailroom(0)
     node = await room.join(cluster)
+
     ids = await start(node, saga, 2 * ROOM)
     names = node.engine._context.directory.names
     versions = {each: cluster.store.records[each].stored.version for each in ids[ROOM:]}
@@ -320,8 +327,10 @@ async def test_participant_restart_leaves_the_backlog_untouched(cluster, saga, s
     names["waiting.Post"] = []
     room.capacity = 1
     await asyncio.sleep(20)
+
     assert {each: cluster.store.records[each].stored.version for each in versions} == versions
     assert call_of(cluster, ids[0]).last_error
+
     names["waiting.Post"] = [successor]
     room.capacity = 50
     node.participants.answer = answer
@@ -346,12 +355,14 @@ async def test_only_a_waiting_retry_is_stalled(cluster):
     room = Mailroom(1)
     room.replies = [LOST]
     node = await room.join(cluster)
+
     ids = await start(node, mail(), 3 * HEAD)
     room.capacity = 0
     await asyncio.sleep(600)
     now = node.engine._context.clock.now()
     page = await node.ledger.list_sagas(SagaFilter(stalled_since=now - 300_000_000), limit=100, before=None)
     assert [each.saga.id for each in page.sagas] == ids[:1]
+
     measures = await node.ledger.measure(now)
     assert {queue.name: count for queue, count in measures.queued.items()} == {
         "a slot for waiting.Post/Send at steps": len(ids)

@@ -66,10 +66,12 @@ async def assert_drains_without_stalls(node, saga_ids, *, stale_text):
 async def test_queue_that_stands_still_is_stalled_at_every_node_without_a_write(cluster, saga):
     room = Mailroom(0)
     owner = await room.join(cluster)
+
     ids = await start(owner, saga, 8 * HEAD)
     reader = await room.join(cluster)
     await asyncio.sleep(10)
     assert await stalled_ids(reader) == []
+
     writes = write_count(cluster)
     await asyncio.sleep(MINUTE_S)
     for node in (owner, reader):
@@ -79,6 +81,7 @@ async def test_queue_that_stands_still_is_stalled_at_every_node_without_a_write(
         (queue,) = await node.engine.waits.reports()
         assert queue.length == len(ids)
         assert queue.rate == 0
+
     assert write_count(cluster) == writes
     room.capacity = 1
     await assert_drains_without_stalls(reader, ids, stale_text="answered")
@@ -103,6 +106,7 @@ async def test_report_gives_the_length_and_rate_of_a_queue_that_moves(cluster):
 async def test_every_queued_saga_names_a_later_hold_and_none_does_after_its_release(cluster, scope):
     room = Mailroom(0)
     node = await room.join(cluster)
+
     ids = await start(node, mail(), 8 * HEAD)
     await node.engine.commands.place_hold(HOLDS[scope], ACTOR)
     for pause_s in (2, 2 * MINUTE_S):
@@ -110,6 +114,7 @@ async def test_every_queued_saga_names_a_later_hold_and_none_does_after_its_rele
         assert all(["on hold" in await causes(node, saga_id) for saga_id in ids])
         assert await stalled_ids(node) == []
         assert await gauge_s(node) < 5
+
     assert sum(queue.length for queue in await node.engine.waits.reports()) == len(ids)
     room.capacity = 1
     await node.engine.commands.release_hold(HOLDS[scope], ACTOR)

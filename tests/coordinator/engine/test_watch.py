@@ -142,17 +142,20 @@ async def elsewhere(node: RunningEngine, ledger: CountingLedger, *saga_ids: Saga
 async def test_local_saga_is_streamed_without_ledger_reads() -> None:
     ledger = CountingLedger()
     gates = Gates()
+
     async with running_engine(ledger, answer=gates.answer) as node:
         await node.start("s")
         watch = Watch(node)
         await eventually(lambda: watch.versions == [1], what="the snapshot")
         assert watch.received[0].saga.intents[0].state is IntentState.PENDING
+
         gates.let("a/action")
         await eventually(lambda: watch.versions == [1, 2], what="the change")
         assert [intent.state for intent in watch.received[1].saga.intents] == [
             IntentState.SUCCEEDED,
             IntentState.PENDING,
         ]
+
         gates.let("b/action")
         await watch.over()
         assert watch.versions == [1, 2, 3]
@@ -170,8 +173,10 @@ async def test_known_version_is_not_sent_again() -> None:
         gates.let("a/action", "b/action")
         for watch in (known, older):
             await watch.over()
+
         assert known.received
         assert min(known.versions) > 1
+
         again = Watch(node, known=known.versions[-1])
         await again.over()
         assert again.received == []
@@ -187,9 +192,11 @@ async def test_stream_stays_open_while_calls_are_parked() -> None:
     gates = Gates()
     gates.refused |= {"b/action", "a/compensation", "told/action"}
     gates.let("a/action", "b/action", "a/compensation", "told/action")
+
     async with running_engine(CountingLedger(), answer=gates.answer) as node:
         kept = await node.ledger.put_definition(stored(saga))
         await node.engine.start(StartRequest(saga_id=SAGA, definition=kept, input=b""))
+
         watch = Watch(node)
         for parked in ("s/a/compensation", "s/told/action"):
             await eventually(lambda: _is_open(watch, parked), what=f"{parked} is parked")  # noqa: B023 - asked at once
@@ -197,6 +204,7 @@ async def test_stream_stays_open_while_calls_are_parked() -> None:
             await pause()
             assert not watch.task.done()
             await node.engine.commands.resolve(letter.id, ADA, resolution=Resolution.HAPPENED, response=b"")
+
         await watch.over()
         assert watch.received[-1].saga.state is SagaState.COMPENSATED
         assert SagaState.COMPENSATION_FAILED in watch.states
@@ -222,17 +230,21 @@ async def test_all_subscribers_share_one_poll() -> None:
         await _passed(ledger, 1)
         ledger.asked.clear()
         await _passed(ledger, 3)
+
         assert ledger.asked["load"] == 0
         assert {frozenset(asked) for asked in ledger.ids} == {frozenset(ids)}
+
         for saga_id in ids:
             ledger.change(saga_id, state=SagaState.COMMITTED, due_time=None)
         for watch in watches:
             await watch.over()
             assert watch.versions == [2, 3]
+
         for wait in waits:
             received = await asyncio.wait_for(wait, BOUND_S)
             assert received is not None
             assert received.saga.state is SagaState.COMMITTED
+
         assert ledger.asked["load"] == len(ids)
         ledger.asked.clear()
         for _ in range(50):  # longer than two polls
@@ -284,6 +296,7 @@ async def test_slow_reader_gets_only_the_latest_version() -> None:
             newest = await anext(changes)
             assert newest.version == 4
             assert newest.saga.state == SagaState.COMMITTED
+
             with pytest.raises(StopAsyncIteration):
                 await anext(changes)
 
@@ -299,6 +312,7 @@ async def test_stream_survives_a_ledger_outage() -> None:
         ledger.change(SAGA, state=SagaState.COMPENSATING)
         await _passed(ledger, 2)
         assert len(watch.received) == 1
+
         ledger.away = False
         await eventually(lambda: len(watch.received) == 2, what="the change")
         await watch.ended()
@@ -321,6 +335,7 @@ async def test_stream_survives_unloading_the_saga() -> None:
         await watch.over()
         assert watch.versions == sorted(set(watch.versions))
         assert watch.received[-1].saga.state is SagaState.COMMITTED
+
         attempts = [watched.saga.intents[0].attempt for watched in watch.received]
         assert attempts == sorted(attempts)
         assert set(attempts) == {1, 2, 3, 4}
@@ -340,6 +355,7 @@ async def test_unreadable_saga_fails_only_its_subscribers() -> None:
         for looking in (watch.task, wait):
             with pytest.raises(UnreadableSagaError):
                 await asyncio.wait_for(looking, BOUND_S)
+
         ledger.change(SagaId("other"), state=SagaState.COMMITTED, due_time=None)
         await other.over()
 
@@ -349,17 +365,21 @@ async def test_watch_rejects_unknown_sagas_excess_watchers_and_a_stopping_node()
     async with running_engine(CountingLedger(), answer=gates.answer, max_watchers=1) as node:
         with pytest.raises(UnknownSagaError):
             await anext(node.engine.watch(SagaId("nobody"), known_version=0))
+
         await node.start("s")
         first = Watch(node)
         await eventually(lambda: bool(first.received), what="the snapshot")
         with pytest.raises(TooManyWatchersError, match="limit of 1 watch"):
             await anext(node.engine.watch(SAGA, known_version=0))
+
         await first.ended()
         second = Watch(node)
         await eventually(lambda: bool(second.received), what="the room is free again")
         await node.engine.stop(0.0)
+
         with pytest.raises(StoppingError):
             await asyncio.wait_for(second.task, BOUND_S)
+
         with pytest.raises(StoppingError):
             await anext(node.engine.watch(SAGA, known_version=0))
 
@@ -379,6 +399,7 @@ async def test_write_during_the_snapshot_is_delivered_once(known: int) -> None:
 
     ledger = Slow()
     gate.set()
+
     async with running_engine(ledger, sweep_interval_s=5.0) as node:
         await elsewhere(node, ledger, SAGA)
         gate.clear()
@@ -387,4 +408,5 @@ async def test_write_during_the_snapshot_is_delivered_once(known: int) -> None:
         ledger.change(SAGA, state=SagaState.COMMITTED, due_time=None)
         gate.set()
         await watch.over()
+
         assert watch.versions == ([3] if known else [2, 3])

@@ -132,6 +132,7 @@ async def test_new_incarnation_replaces_a_fenced_one_on_the_same_port(tmp_path: 
     serving = asyncio.create_task(
         serve(settings(ledger_url=f"sqlite:///{file}"), ready=ready.put_nowait, stopping=stopping)
     )
+
     address = await ready.get()
     with closing(sqlite3.connect(file, isolation_level=None)) as outside:
         outside.execute("UPDATE node SET fenced = 1")
@@ -139,11 +140,13 @@ async def test_new_incarnation_replaces_a_fenced_one_on_the_same_port(tmp_path: 
             lambda: outside.execute("SELECT fenced FROM node ORDER BY fenced").fetchall() == [(0,), (1,)],
             what="a new incarnation next to the fenced one",
         )
+
     async with grpc.aio.insecure_channel(address) as channel:
         await health_becomes(channel, SERVING)
         stub = saga_service_pb2_grpc.SagaServiceStub(channel)
         await stub.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()))
         assert (await stub.StartSaga(start_request())).started
+
     assert ready.empty(), "the address is reported once"
     stopping.set()
     await asyncio.wait_for(serving, BOUND_S)

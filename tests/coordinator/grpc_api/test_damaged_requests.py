@@ -63,6 +63,7 @@ async def test_corrupt_requests_never_cause_internal_errors(served: Served, meth
     good = good_requests()[method].SerializeToString()
     chance = random.Random(f"{SEED}{method}")
     channel: Any = served.channel
+
     call = channel.unary_unary(f"/{method}")
     for number in range(ROUNDS):
         request = damaged(good, chance)
@@ -71,4 +72,5 @@ async def test_corrupt_requests_never_cause_internal_errors(served: Served, meth
         except grpc.aio.AioRpcError as error:
             refusal = refusal_of(error)
             assert refusal.reason != "COORDINATOR_FAULT", f"round {number} of seed {SEED}{method}: {request!r}"
+
     assert (await served.sagas.StartSaga(start_request(""))).started

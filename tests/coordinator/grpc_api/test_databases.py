@@ -73,6 +73,7 @@ async def test_liveness_stays_serving_through_a_postgresql_restart(tmp_path, pos
 
         watch = health.Watch(health_pb2.HealthCheckRequest(service="liveness"))
         assert (await watch.read()).status == serving
+
         change = asyncio.ensure_future(watch.read())
         postgres.kill()
         try:
@@ -80,10 +81,12 @@ async def test_liveness_stays_serving_through_a_postgresql_restart(tmp_path, pos
                 await pause()
         finally:
             postgres.start()
+
         while not await is_serving("readiness"):
             assert await is_serving("liveness")
             assert (await coordinator.sagas.ListSagas(pb.ListSagasRequest()).code()).name in {"OK", "UNAVAILABLE"}
             await pause()
+
         assert not change.done(), "liveness changed or the connection was closed"
         change.cancel()
         assert (await refused(coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="s")))).reason == "SAGA_NOT_FOUND"

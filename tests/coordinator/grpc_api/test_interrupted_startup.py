@@ -38,5 +38,6 @@ def test_ctrl_c_while_loading_ends_without_a_traceback(command: list[str], libra
             out, err = process.communicate(timeout=30)
         finally:
             process.kill()
+
     assert process.returncode in (0, -signal.SIGINT, 130)
     assert "Traceback" not in out + err

@@ -83,9 +83,11 @@ async def test_refresh_reads_one_known_definition(ledger: CountingLedger) -> Non
     types = types_of(ledger)
     await refreshed(types)
     assert ledger.read >= 41
+
     ledger.read = 0
     await refreshed(types)
     assert ledger.read == 1
+
     await ledger.put_definition(stored_errand(name="newest", created_time=Instant(NOW + 99)))
     ledger.read = 0
     await refreshed(types)

@@ -88,6 +88,7 @@ async def test_loads_read_only_the_payloads_that_they_need(tmp_path, request, le
         loaded = await asyncio.gather(*(ledger.load("large") for _ in range(8)))
         requests = {id(each.request): each.request for stored in loaded for each in stored.saga.intents if each.method}
         assert [DoRequest.FromString(each).name for each in requests.values()] == [NOTE] * 9, "one copy of each"
+
         outline = await ledger.load_outline("large")
         step = await ledger.load_steps("large", ["s3"])
         assert outline.saga.payload_bytes + outline.omitted_bytes == loaded[0].saga.payload_bytes
@@ -126,16 +127,19 @@ async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_pat
         saga.retriable(name, measure(Texts([saga.input.text] * count)))
     saga.output(Texts)(texts=[saga.input.text] * 9)
     settings["encryption_key_file"] = str(keys)
+
     async with in_process_coordinator(tmp_path, **settings) as coordinator:
         server = ParticipantServer("texts", coordinator=coordinator.address, stop_grace_s=0.1)
         server.add(texts)
         async with server:
             end = await coordinator.client.run(saga, Text(text), saga_id="s")
         assert end.output == Texts([text] * 9)
+
     async with in_process_coordinator(tmp_path, **settings) as coordinator:  # which shares no payload with a driver
         from_outline = await coordinator.client.get("s")
         monkeypatch.setattr(reading, "OUTLINE_BYTES", 1 << 30)
         assert from_outline == await coordinator.client.get("s")
+
     assert from_outline.intents[0].request.value.count(text.encode()) == from_outline.output.value.count(b"!") == 9
     assert from_outline.intents[0].response.value.count(b"1000000 !") == 9 * 500
 
@@ -143,6 +147,7 @@ async def test_encrypted_request_and_output_of_many_megabytes_stay_whole(tmp_pat
 async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "OUTLINE_BYTES", len(NOTE))
     monkeypatch.setattr(reading, "BATCH_BYTES", 3 * len(NOTE) + 1_000)
+
     async with serving(tmp_path) as coordinator:
         handle = await waiting(coordinator, 9)
         whole = (await coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="large"))).saga
@@ -155,9 +160,11 @@ async def test_outline_reads_no_payload_and_a_batch_returns_those_that_fit(tmp_p
             return await coordinator.sagas.GetSagaPayload(request)
 
         batch = await fetch(*names)
+
         assert [batch.payload, *batch.further_payloads] == [each.request for each in whole.intents[:3]]
         assert len((await fetch(names[0], "unknown/action/request", names[1])).further_payloads) == 1
         assert (await fetch(*[first] * 1_000)).ByteSize() < 4 << 20
+
         with pytest.raises(grpc.aio.AioRpcError, match="at most 1000 names"):
             await fetch(*[first] * 1_001)
         assert (await handle.get()).intents == whole.intents
@@ -180,6 +187,7 @@ async def test_large_requests_reserve_memory_and_are_refused_beyond_a_total(monk
         await asyncio.create_task(serve(5))
     assert status_of(refused.value).code == grpc.StatusCode.UNAVAILABLE.value[0]  # every released SDK retries it
     assert served == [0, 1]
+
     finish.set()
     await asyncio.gather(*requests)
     await asyncio.create_task(serve(6))
@@ -203,6 +211,7 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
 
     monkeypatch.setattr(starting.StartHandler, "start", start)
     own_connection = [("grpc.use_local_subchannel_pool", 1)]
+
     async with (
         serving(tmp_path, max_running_bytes=10 * size) as coordinator,
         grpc.aio.insecure_channel(coordinator.address) as channel,
@@ -211,10 +220,12 @@ async def test_burst_of_large_starts_stays_unread_while_small_starts_pass(tmp_pa
         send = SagaServiceStub(channel).StartSaga
         large = pb.StartSagaRequest(input={"value": bytes(size)})
         burst = asyncio.gather(*(send(large) for _ in range(30)))
+
         await began.wait()
         await send(pb.StartSagaRequest(), metadata=[(headers.SMALL_REQUEST, "1")], timeout=30)
         await SagaServiceStub(other).StartSaga(pb.StartSagaRequest(), timeout=30)
         finish.set()
+
         assert all(response.started for response in await burst), "a node that reads them all refuses some"
 
 
@@ -236,6 +247,7 @@ async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memo
     monkeypatch.setattr(message_budget, "LONGEST_STORE_S", 3_600)
     saga = copies(0)
     given = ScenarioInput(note=NOTE * 2)
+
     async with serving(tmp_path) as coordinator, grpc.aio.insecure_channel(coordinator.address) as channel:
         handle = await coordinator.client.start(saga, given)
         version = (await coordinator.client.get(handle.saga_id)).definition_version
@@ -244,6 +256,7 @@ async def test_large_start_does_not_wait_for_its_saga_while_others_fill_the_memo
         request.wait_timeout.seconds = 60
         calls = [asyncio.ensure_future(SagaServiceStub(channel).StartSaga(request)) for _ in range(2)]
         (returned,), (held,) = await asyncio.wait(calls, timeout=30, return_when=asyncio.FIRST_COMPLETED)
+
         assert returned.result().started
         assert returned.result().saga.state == saga_pb2.Saga.STATE_RUNNING
         held.cancel()
@@ -279,6 +292,7 @@ async def test_encoding_fits_its_limit_and_counts_what_it_leaves_out(tmp_path, m
         handle = await waiting(coordinator, 9)
         monkeypatch.setattr(SagaEncoder, "__init__", recording)
         await handle.get()
+
     new_encoder, whole = encoders[-1]
     for limit_bytes in (1 << 30, 450_000, 5_000, 1_500):
         data = new_encoder().encode(limit_bytes, payload_limit_bytes=1 << 30)
@@ -320,6 +334,7 @@ async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit,
     path = tmp_path / "old.db"
     saga = copies(12, waits_first=True)
     given = ScenarioInput(note=NOTE)
+
     async with serving(tmp_path, ledger_url=f"sqlite:///{path}") as coordinator:
         await coordinator.client.start(saga, given, saga_id="old")
     if predates_limit:
@@ -327,6 +342,7 @@ async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit,
         with engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
             connection.exec_driver_sql("ALTER TABLE amends_compatibility DROP COLUMN unlimited_until")
             revision_0015.upgrade()
+
     async with serving(tmp_path, ledger_url=f"sqlite:///{path}", saga_limit_bytes=LIMIT) as coordinator:
         handle = await coordinator.client.start(saga, given, saga_id="old")
         await handle.signal("go", ScenarioOutput())

@@ -48,18 +48,21 @@ def moment(served: Served, after_s: float = 0) -> Timestamp:
 async def test_filters_reach_the_ledger(served: Served) -> None:
     version = await served.register()
     await served.register("other")
+
     await start(served, "s-1", team="shop")
     await start(served, "s-2", name="other", team="shop")
     middle = moment(served)
     await start(served, "s-3")
     await served.runner.end("s-3")
     assert await listed(served, pb.ListSagasRequest(definition_name="errand")) == ["s-3", "s-1"]
+
     both = pb.ListSagasRequest(definition_name="errand", definition_version=version)
     assert await listed(served, both) == ["s-3", "s-1"]
     assert await listed(served, pb.ListSagasRequest(labels={"team": "shop"})) == ["s-2", "s-1"]
     assert await listed(served, pb.ListSagasRequest(earliest_create_time=middle)) == ["s-3", "s-2"]
     assert await listed(served, pb.ListSagasRequest(latest_create_time=middle)) == ["s-2", "s-1"]
     assert await listed(served, pb.ListSagasRequest(latest_update_time=middle)) == ["s-2", "s-1"]
+
     served.clock.advance(10 * SECOND_US)
     assert await listed(served, pb.ListSagasRequest(stalled_for=Duration(seconds=11))) == ["s-2", "s-1"]
     assert await listed(served, pb.ListSagasRequest(stalled_for=Duration(seconds=12))) == ["s-1"]
@@ -81,14 +84,18 @@ async def test_participant_filter_matches_by_name_or_service(served: Served) -> 
     changed = errand(name="open")
     changed.timeout.CopyFrom(Duration(seconds=7))
     changed.steps[0].participant = "solo"
+
     await start(served, "s-1", name="named")
     await start(served, "s-2", name="open")
     by_solo = pb.ListSagasRequest(participant="solo")
     by_steps = pb.ListSagasRequest(participant="steps")
+
     assert await listed(served, by_solo) == ["s-1"]
     assert await listed(served, by_steps) == []
+
     await served.announce()
     assert await listed(served, by_steps) == ["s-2"]
+
     await register(served, changed)
     await start(served, "s-3", name="open")
     assert await listed(served, by_steps) == ["s-2"]
@@ -103,6 +110,7 @@ async def test_list_includes_progress_fields(served: Served) -> None:
     await served.runner.end("s-1")
     await start(served, "s-2")
     running, ended = (await served.sagas.ListSagas(pb.ListSagasRequest())).sagas
+
     assert running.step_count == 1
     assert running.succeeded_step_count == 0
     assert running.write_count == 1
@@ -123,7 +131,9 @@ async def test_invalid_filters_are_reported_together(served: Served) -> None:
         latest_update_time=Timestamp(nanos=-1),
         stalled_for=Duration(seconds=-1),
     )
+
     refusal = await refused(served.sagas.ListSagas(request))
+
     assert refusal.code is grpc.StatusCode.INVALID_ARGUMENT
     assert sorted(refusal.paths) == [
         "definition_version",
@@ -161,16 +171,19 @@ async def test_large_sagas_shorten_the_page(served: Served, monkeypatch: pytest.
     monkeypatch.setattr(saga_list, "PAGE_LIMIT_BYTES", 40_000)
     monkeypatch.setattr(saga_list, "SAGA_BATCH", 3)
     await served.register()
+
     for number in range(7):
         big = start_request(f"s-{number}", payload=scenario_pb2.DoRequest(name="x" * 15_000))
         served.clock.advance(SECOND_US)
         await served.sagas.StartSaga(big)
+
     pages: list[list[str]] = []
     request = pb.ListSagasRequest(page_size=5)
     while not pages or request.page_token:
         page = await served.sagas.ListSagas(request)
         pages.append([saga.saga_id for saga in page.sagas])
         request.page_token = page.next_page_token
+
     assert pages == [["s-6", "s-5", "s-4"], ["s-3", "s-2", "s-1"], ["s-0"]]
 
 
@@ -179,6 +192,7 @@ async def test_parent_filters_are_validated_and_tied_to_the_page_token(served):
     await start(served, "s-1")
     await start(served, "s-1~step")
     assert await listed(served, pb.ListSagasRequest(parent_saga_id="s-1")) == []
+
     token = (await served.sagas.ListSagas(pb.ListSagasRequest(without_parent=True, page_size=1))).next_page_token
     assert await listed(served, pb.ListSagasRequest(without_parent=True, page_token=token)) == ["s-1"]
     for request, path in (

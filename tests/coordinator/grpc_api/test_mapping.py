@@ -25,6 +25,7 @@ def test_saga_with_intents_and_dead_letters() -> None:
     action, undo = message.intents
     sent = scenario_pb2.DoRequest()
     answered = scenario_pb2.DoResponse()
+
     assert action.request.Unpack(sent)
     assert sent.name == "a"
     assert sent.amount == 7

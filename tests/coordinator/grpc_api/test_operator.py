@@ -38,14 +38,19 @@ async def test_every_invalid_field_is_reported(served: Served) -> None:
     long = "x" * 600
     huge = AnyMessage(type_url="a.b/c.D", value=bytes(PAYLOAD_LIMIT_BYTES + 1))
     resolving = pb.ResolveDeadLetterRequest(dead_letter_id="x" * 300, reason=long, claimed_actor=long, response=huge)
+
     refusal = await refused(served.operator.ResolveDeadLetter(resolving))
+
     assert refusal.code == Code.INVALID_ARGUMENT
     assert refusal.reason == "INVALID_REQUEST"
     assert set(refusal.paths) == {"dead_letter_id", "resolution", "response", "reason", "claimed_actor"}
+
     retrying = await refused(served.operator.RetryDeadLetter(pb.RetryDeadLetterRequest(reason="  ")))
     assert set(retrying.paths) == {"dead_letter_id", "reason"}
+
     terminating = await refused(served.operator.TerminateSaga(pb.TerminateSagaRequest(saga_id="a b")))
     assert set(terminating.paths) == {"saga_id", "reason"}
+
     unknown = [cast("saga_pb2.DeadLetter.Reason.ValueType", number) for number in (0, 99)]
     listing = pb.ListDeadLettersRequest(saga_id="a b", page_size=-1, page_token="%", reasons=unknown, method="\0")
     assert set((await refused(served.operator.ListDeadLetters(listing))).paths) == {
@@ -56,6 +61,7 @@ async def test_every_invalid_field_is_reported(served: Served) -> None:
         "reasons[1]",
         "method",
     }
+
     aborting = await refused(served.sagas.AbortSaga(AbortSagaRequest(saga_id="s", reason=long)))
     assert aborting.paths == ("reason",)
 
@@ -69,6 +75,7 @@ async def test_audit_records_peer_and_claimed_actor(served: Served) -> None:
     await served.operator.RunSagaNow(pb.RunSagaNowRequest(saga_id="s-1", claimed_actor="bob"), metadata=metadata)
     await served.sagas.AbortSaga(AbortSagaRequest(saga_id="s-1"))
     assert served.reload_requests == ["s-1"] * 3
+
     answer = await served.operator.ListAuditEntries(pb.ListAuditEntriesRequest(saga_id="s-1"))
     assert {(entry.verb, entry.claimed_actor) for entry in answer.audit_entries} == {
         ("RetryDeadLetter", "ada"),
@@ -76,6 +83,7 @@ async def test_audit_records_peer_and_claimed_actor(served: Served) -> None:
         ("AbortSaga", ""),
     }
     assert all(entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:") for entry in answer.audit_entries)
+
     retried = next(entry for entry in answer.audit_entries if entry.verb == "RetryDeadLetter")
     assert retried.dead_letter_id == letter
     assert retried.details_json == '{"forced": false}'
@@ -87,14 +95,17 @@ async def test_dead_letters_and_audit_entries_are_paginated(served: Served) -> N
         letters.append(await failing(served, f"s-{number}"))
         await served.operator.RunSagaNow(pb.RunSagaNowRequest(saga_id=f"s-{number}"))
         served.clock.advance(1)
+
     first = await served.operator.ListDeadLetters(pb.ListDeadLettersRequest(page_size=2))
     second = await served.operator.ListDeadLetters(
         pb.ListDeadLettersRequest(page_size=2, page_token=first.next_page_token)
     )
+
     assert [each.dead_letter_id for each in (*first.dead_letters, *second.dead_letters)] == letters
     assert [group.dead_letter_count for group in first.groups] == [3]
     assert not second.groups
     assert not second.next_page_token
+
     newest = await served.operator.ListAuditEntries(pb.ListAuditEntriesRequest(page_size=2))
     rest = await served.operator.ListAuditEntries(
         pb.ListAuditEntriesRequest(page_size=2, page_token=newest.next_page_token)
@@ -108,10 +119,13 @@ async def test_saga_level_dead_letter_can_be_retried_but_not_resolved(served: Se
         dead_letter_id=letter, resolution=saga_pb2.RESOLUTION_HAPPENED, reason="I think so"
     )
     refusal = await refused(served.operator.ResolveDeadLetter(resolving))
+
     assert refusal.code == Code.FAILED_PRECONDITION
     assert refusal.reason == "RESOLUTION_REFUSED"
+
     resolving.response.CopyFrom(AnyMessage(type_url="type.googleapis.com/scenario.v1.DoResponse"))
     assert (await refused(served.operator.ResolveDeadLetter(resolving))).paths == ("response",)
+
     retrying = pb.RetryDeadLetterRequest(dead_letter_id=letter, reason="mended")
     answer = await served.operator.RetryDeadLetter(retrying)
     assert not answer.saga.attention_required

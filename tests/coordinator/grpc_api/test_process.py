@@ -83,11 +83,13 @@ def test_signals_exit_with_code_zero(tmp_path: Path, number: signal.Signals) -> 
     """The coordinator runs in a new interpreter, as it does for a user."""
     command = [sys.executable, "-m", "amends_coordinator"]
     pipe = subprocess.PIPE
+
     with spawn(command, cwd=tmp_path, env=environment(AMENDS_PROT="1"), stdout=pipe, stderr=pipe, text=True) as running:
         assert running.stdout is not None
         assert running.stdout.readline().startswith(READY), running.communicate(timeout=BOUND_S)
         running.send_signal(number)
         out, err = running.communicate(timeout=BOUND_S)
+
     assert running.returncode == 0
     assert out == ""
     assert "Traceback" not in err
@@ -103,13 +105,16 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
             stub = saga_service_pb2_grpc.SagaServiceStub(channel)
             await stub.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=errand()), timeout=BOUND_S)
             assert (await stub.StartSaga(start_request(), timeout=BOUND_S)).started
+
         first.process.send_signal(signal.SIGKILL)
         assert await asyncio.wait_for(first.process.wait(), BOUND_S) == -signal.SIGKILL
+
     async with process(tmp_path) as second, grpc.aio.insecure_channel(f"127.0.0.1:{await port_of(second)}") as channel:
         stub = saga_service_pb2_grpc.SagaServiceStub(channel)
         saga = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-1"), timeout=BOUND_S)).saga
         assert saga.state == saga_pb2.Saga.STATE_RUNNING
         assert saga.intents[0].method == "scenario.v1.StepService/Do"
+
         waited = pb.WaitSagaRequest(saga_id="s-1", wait_timeout=Duration(nanos=1_000_000))
         assert (await stub.WaitSaga(waited, timeout=BOUND_S)).saga.saga_id == "s-1"
         assert not (await stub.StartSaga(start_request(), timeout=BOUND_S)).started

@@ -21,13 +21,16 @@ async def test_register_renew_list_deregister(served: Served) -> None:
     answer = await served.announce()
     assert answer.lease_timeout.ToMicroseconds() == LEASE_US
     assert answer.participant.instances[0].lease_end_time.ToMicroseconds() == NOW + LEASE_US
+
     served.clock.advance(10)
     await served.announce()
     listed = (await served.registry.ListParticipants(pb.ListParticipantsRequest())).participants
+
     assert [each.name for each in listed] == ["steps"]
     assert listed[0].services == [SERVICE]
     assert listed[0].create_time.ToMicroseconds() == NOW
     assert listed[0].instances[0].lease_end_time.ToMicroseconds() == NOW + 10 + LEASE_US
+
     withdrawal = pb.DeregisterParticipantRequest(name="steps", instance_id="i-1")
     await served.registry.DeregisterParticipant(withdrawal)
     await served.registry.DeregisterParticipant(withdrawal)
@@ -39,7 +42,9 @@ async def test_invalid_registration_reports_every_field(served: Served) -> None:
     request = pb.RegisterParticipantRequest(
         name="Steps", services=["a/b"], instance=pb.ParticipantInstance(address="unix:x", capacity=-1)
     )
+
     refusal = await refused(served.registry.RegisterParticipant(request))
+
     assert refusal.code == Code.INVALID_ARGUMENT
     assert refusal.reason == "INVALID_REQUEST"
     assert refusal.paths == (
@@ -74,16 +79,20 @@ async def test_missing_descriptors_are_reported(served: Served) -> None:
     assert unknown.code == Code.NOT_FOUND
     assert unknown.reason == "PARTICIPANT_NOT_FOUND"
     assert unknown.resource == "other"
+
     request = announcement()
     request.services.append("a.B")
     request.descriptors.CopyFrom(scenario_files())
     undescribed = await refused(served.registry.RegisterParticipant(request))
+
     assert undescribed.reason == "INVALID_REQUEST"
     assert undescribed.paths == ("services[1]",)
+
     del request.services[1]
     for file in request.descriptors.file:
         file.dependency.append("not/there.proto")
     broken = await refused(served.registry.RegisterParticipant(request))
+
     assert broken.reason == "INVALID_REQUEST"
     assert broken.paths == ("descriptors",)
 

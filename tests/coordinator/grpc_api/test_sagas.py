@@ -60,6 +60,7 @@ async def test_registering_old_content_after_restart_keeps_the_default(served: S
     first = errand()
     second = errand()
     second.timeout.CopyFrom(Duration(seconds=5))
+
     newest = ""
     for created_s, written in enumerate((first, second)):
         resolved = resolve(written)
@@ -69,6 +70,7 @@ async def test_registering_old_content_after_restart_keeps_the_default(served: S
             name="errand", version=DefinitionVersion(newest), content=content, created_time=Instant(created_s)
         )
         await served.ledger.put_definition(earlier)
+
     assert await served.register() != newest
     assert (await served.sagas.StartSaga(start_request())).saga.definition_version == newest
 
@@ -86,9 +88,11 @@ async def test_definitions_are_listed_newest_first(served: Served) -> None:
     rest = await served.sagas.ListSagaDefinitions(
         pb.ListSagaDefinitionsRequest(page_size=19, page_token=first.next_page_token)
     )
+
     listed = [*first.definitions, *rest.definitions]
     assert [each.name for each in listed] == [f"errand-{number}" for number in range(19, -1, -1)]
     assert rest.next_page_token == ""
+
     whole = (await served.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name="errand-3"))).definition
     whole.ClearField("descriptors")
     assert listed[16] == whole
@@ -102,12 +106,14 @@ async def test_large_definitions_shorten_the_page(served: Served) -> None:
             name=f"big-{number}", version=DefinitionVersion("0" * 16), content=content, created_time=Instant(number)
         )
         await served.ledger.put_definition(big)
+
     names: list[str] = []
     request = pb.ListSagaDefinitionsRequest()
     while not names or request.page_token:
         page = await served.sagas.ListSagaDefinitions(request)
         names += [each.name for each in page.definitions]
         request.page_token = page.next_page_token
+
     assert names == [f"big-{number}" for number in range(19, -1, -1)]
 
 
@@ -123,12 +129,15 @@ async def test_invalid_definition_reports_every_violation(served: Served) -> Non
     definition.output_type = "scenario.v1.Nothing"
     definition.steps[0].action.method = "scenario.v1.StepService/Dance"
     definition.timeout.CopyFrom(Duration(seconds=-1))
+
     refusal = await refused(
         served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
     )
+
     assert refusal.code == Code.INVALID_ARGUMENT
     assert refusal.reason == "INVALID_DEFINITION"
     assert {"output_type", "steps[0].action.method", "timeout"} <= set(refusal.paths)
+
     missing = await refused(served.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name="errand")))
     assert missing.code == Code.NOT_FOUND
     assert missing.reason == "DEFINITION_NOT_FOUND"
@@ -140,8 +149,10 @@ async def test_started_saga_keeps_input_labels_and_trace(served: Served) -> None
     version = await served.register()
     request = start_request()
     request.labels["shop"] = "one"
+
     started = await served.sagas.StartSaga(request, metadata=(("traceparent", PARENT), ("tracestate", "a=1")))
     saga = (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
+
     assert started.started
     assert started.saga == saga
     assert saga.state == saga_pb2.Saga.STATE_RUNNING
@@ -180,8 +191,10 @@ async def test_repeated_start_ignores_a_newer_definition_version(served: Served)
     served.clock.advance(1)
     await served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=newer))
     again = await served.sagas.StartSaga(start_request())
+
     assert again.started is False
     assert again.saga.definition_version == version
+
     fresh = await refused(served.sagas.StartSaga(start_request("s-2")))
     assert fresh.reason == "INVALID_PAYLOAD"
     assert fresh.paths == ("input",)
@@ -191,16 +204,19 @@ async def test_input_must_choose_a_participant(served: Served) -> None:
     """A repeated start of a saga from an earlier version, which had no such rule, still succeeds."""
     await served.register()
     nameless = scenario_pb2.DoRequest(name="Bank A", amount=10)
+
     await served.sagas.StartSaga(start_request(payload=nameless))
     choosing = pb.RegisterSagaDefinitionRequest(definition=errand(participant_input="name"))
     served.clock.advance(1)
     await served.sagas.RegisterSagaDefinition(choosing)
     refusal = await refused(served.sagas.StartSaga(start_request("s-2", payload=nameless)))
+
     assert refusal.code == Code.INVALID_ARGUMENT
     assert refusal.reason == "INVALID_PAYLOAD"
     assert refusal.paths == ("input.name",)
     assert len(served.runner.started) == 1
     assert not (await served.sagas.StartSaga(start_request(payload=nameless))).started
+
     good = scenario_pb2.DoRequest(name="bank-a", amount=10)
     assert (await served.sagas.StartSaga(start_request("s-2", payload=good))).started
 
@@ -210,6 +226,7 @@ async def test_id_in_use_is_refused(served: Served, difference: str) -> None:
     """Covers S9."""
     await served.register()
     await served.register("other")
+
     await served.sagas.StartSaga(start_request())
     others = {
         "input": start_request(payload=scenario_pb2.DoRequest(name="a", amount=99)),
@@ -217,9 +234,11 @@ async def test_id_in_use_is_refused(served: Served, difference: str) -> None:
         "definition": start_request(name="other"),
     }
     refusal = await refused(served.sagas.StartSaga(others[difference]))
+
     assert refusal.code == Code.ALREADY_EXISTS
     assert refusal.reason == "SAGA_ID_IN_USE"
     assert refusal.resource == "s-1"
+
     saga = (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
     assert saga.definition_name == "errand"
     assert saga.input == start_request().input
@@ -340,6 +359,7 @@ async def test_sagas_are_paginated_without_gaps(served: Served) -> None:
         if not page.next_page_token:
             break
         request.page_token = page.next_page_token
+
     assert seen == [["s-4", "s-2"], ["s-1", "s-0"]]
     assert len((await served.sagas.ListSagas(pb.ListSagasRequest())).sagas) == 5
 

@@ -110,12 +110,15 @@ async def test_health_of_the_process_and_each_service(served: Served) -> None:
     serving = health_pb2.HealthCheckResponse.SERVING
     not_serving = health_pb2.HealthCheckResponse.NOT_SERVING
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
+
     await served.api.health.update(ledger=False)
     assert {await health(served, name) for name in ready} == {not_serving}
     assert [await health(served, name) for name in parts] == [serving, not_serving, serving]
+
     await served.api.health.update(sweeper=False)
     assert {await health(served, name) for name in ready} == {not_serving}
     assert [await health(served, name) for name in parts] == [serving, serving, not_serving]
+
     await served.api.health.update()
     assert {await health(served, name) for name in (*ready, *parts)} == {serving}
 
@@ -137,10 +140,13 @@ async def test_reflection_lists_public_services_and_error_details(served: Served
     stream: Any = stub.ServerReflectionInfo(
         iter([ask(list_services=""), ask(file_containing_symbol="google.rpc.BadRequest")])
     )
+
     listed: Any = await stream.read()
+
     names = {service.name for service in listed.list_services_response.service}
     assert {service.full_name for service in PUBLIC_SERVICES} | {"grpc.health.v1.Health"} <= names
     assert not [name for name in names if name.startswith("amends.internal.")]
+
     found: Any = await stream.read()
     assert found.file_descriptor_response.file_descriptor_proto
 
@@ -149,14 +155,17 @@ async def test_shutdown_finishes_requests_in_flight(served: Served) -> None:
     await served.register()
     served.runner.unblocked.clear()
     in_flight = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
+
     await served.runner.arrived.wait()
     stopping = asyncio.create_task(served.api.stop(10))
     late = None
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1")))
+
     assert late.code == Code.UNAVAILABLE
     assert late.retry_s == 1
     assert await health(served, "") == health_pb2.HealthCheckResponse.NOT_SERVING
+
     served.runner.unblocked.set()
     assert (await in_flight).started
     await stopping
@@ -253,6 +262,7 @@ async def test_faulty_handler_never_ends_as_ok(method: str, fault: str) -> None:
         handler = with_deferred_read(name, handler, boundary)
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SAGA_SERVICE.full_name, {method: handler})])
     port = server.add_insecure_port("127.0.0.1:0")
+
     await server.start()
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:

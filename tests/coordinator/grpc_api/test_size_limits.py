@@ -52,6 +52,7 @@ async def test_default_client_reads_every_payload_of_a_large_saga(tmp_path):
         await run_echo(coordinator, text, "abc")
         stub = coordinator.sagas
         saga = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
+
         watched = [each.saga async for each in stub.WatchSaga(pb.WatchSagaRequest(saga_id="s-1"))]
         assert watched[-1].intents == saga.intents
         assert ScenarioOutput.FromString(saga.output.value).effect_id == text

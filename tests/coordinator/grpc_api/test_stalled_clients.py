@@ -83,6 +83,7 @@ async def test_call_without_a_request_fails_at_once_and_an_oversized_one_keeps_i
             await send(iter([]), timeout=10)
         with pytest.raises(grpc.aio.AioRpcError) as oversized:
             await channel.unary_unary("/amends.v1.SagaService/StartSaga")(bytes(5 << 20), timeout=10)
+
     assert empty.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert oversized.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
@@ -131,6 +132,7 @@ async def test_queued_reads_do_not_each_keep_their_saga(tmp_path, monkeypatch, k
         reads = asyncio.gather(*(READS[kind](coordinator.sagas, saga_id) for saga_id in ids * 3))
         await eventually(lambda: len(queued) == 9, what="all reads are queued")
         assert len(held_by_reads(ids)) == 1
+
         has_room.set()
         assert [each.saga.input.value for each in await reads] == [given.SerializeToString()] * 9
 
@@ -140,6 +142,7 @@ async def test_watch_that_is_still_sending_drops_a_newer_version_and_loads_it_la
     hubs = []
     subscribe = watch.WatchHub.subscribe
     monkeypatch.setattr(watch.WatchHub, "subscribe", lambda hub, *a, **k: hubs.append(hub) or subscribe(hub, *a, **k))
+
     async with in_process_coordinator(tmp_path) as coordinator:
         handle = await coordinator.client.start(copies(0), ScenarioInput(note=NOTE), saga_id="changed")
         await coordinator.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="changed", wait_timeout={"nanos": 1_000}))

@@ -200,6 +200,7 @@ async def test_each_start_has_its_own_deadline_and_cancellation(stream: Stream, 
     await eventually(lambda: served.runner.waiting == 1, what="one waits")
     await served.runner.end("s-3")
     assert list(await stream.ends(1)) == [3]
+
     await stream.send(start(1, start_request("s-1")), start(2, start_request("s-2")))
     assert [answer(end).started for end in (await stream.ends(2)).values()] == [False, False]
 
@@ -216,6 +217,7 @@ async def test_start_survives_client_disconnect(stream: Stream, served: Served, 
     await pause()  # gives a wrong result time to appear
     served.runner.unblocked.set()
     await eventually(lambda: len(served.runner.started) == 1, what="it is started")
+
     assert (await served.sagas.GetSaga(GetSagaRequest(saga_id="s-1"))).saga.state == saga_pb2.Saga.STATE_RUNNING
     assert served.runner.waiting == 0
 
@@ -240,6 +242,7 @@ async def test_malformed_frame_ends_only_its_stream(stream: Stream, served: Serv
         refusal = await refused(call.read())
         assert refusal.code == Code.INVALID_ARGUMENT
         assert refusal.reason == "INVALID_REQUEST"
+
     await stream.send(start(1, start_request("s-2")))
     assert answer((await stream.ends(1))[1]).started
 
@@ -255,8 +258,10 @@ async def test_shutdown_finishes_pending_starts_and_refuses_new_ones(stream: Str
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(GetSagaRequest(saga_id="s-1")))
     assert await idle.call.code() is Code.OK
+
     await stream.send(start(2, start_request("s-2")))
     assert "STOPPING" in reason((await stream.ends(1))[2])
+
     served.runner.unblocked.set()
     assert answer((await stream.ends(1))[1]).started
     assert await stream.call.read() is grpc.aio.EOF
@@ -268,15 +273,18 @@ async def test_new_stream_is_refused_during_shutdown(served: Served) -> None:
     served.runner.unblocked.clear()
     await served.register()
     holding = asyncio.ensure_future(served.sagas.StartSaga(start_request()))
+
     await served.runner.arrived.wait()
     stopping = asyncio.create_task(served.api.stop(SOON_S))
     late = None
     while late is None or late.reason != "STOPPING":
         late = await refused(served.sagas.GetSaga(GetSagaRequest(saga_id="s-1")))
     refusal = await refused(Stream(served.channel).hello())
+
     assert refusal.code == Code.UNAVAILABLE
     assert refusal.reason == "STOPPING"
     assert refusal.retry_s == 1
+
     served.runner.unblocked.set()
     await holding
     await stopping
@@ -318,6 +326,7 @@ async def test_client_that_stops_reading_gets_backpressure(served: Served) -> No
     """Covers L2."""
     await served.register()
     count = 400
+
     async with bounded(served, capacity=8) as at:
         lazy = Stream(at.channel)
         await lazy.hello()
@@ -334,8 +343,10 @@ async def test_client_that_stops_reading_gets_backpressure(served: Served) -> No
             for number in range(20):
                 await other.send(start(number, start_request(f"other-{number}")))
                 assert answer((await other.ends(1))[number]).started
+
         assert len(served.runner.started) < count // 2
         assert not sending.done()
+
         ends = await lazy.ends(count)
         await sending
         assert sorted(ends) == list(range(count))
@@ -344,18 +355,22 @@ async def test_client_that_stops_reading_gets_backpressure(served: Served) -> No
 async def test_oversized_responses_fall_back_to_unary_calls(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await served.register()
     monkeypatch.setattr(start_stream, "FRAME_BYTES", 10_000)
+
     async with bounded(served, capacity=8) as at:
         stream = Stream(at.channel)
         await stream.hello()
         await stream.send(start(1, start_request("s-1", payload=LARGE)), start(2, start_request("s-2")))
         ends = await stream.ends(2)
+
         assert ends[1].response == b""
         assert ends[1].status == b""
         assert answer(ends[2]).started
+
         monkeypatch.setattr(start_stream, "UNREAD_BYTES", 0)
         await stream.send(start(3, start_request("s-3")))
         assert (await stream.ends(1))[3] == pb.End(start_id=3)
         stream.call.cancel()
+
     assert not (await served.sagas.StartSaga(start_request("s-1", payload=LARGE))).started
     assert not (await served.sagas.StartSaga(start_request("s-3"))).started
 
@@ -394,6 +409,7 @@ async def test_frame_larger_than_capacity_is_admitted_gradually(served: Served) 
         await eventually(lambda: served.runner.waiting >= 3, what="the first ones wait")
         await pause()  # gives a wrong result time to appear
         assert len(served.runner.started) == 3
+
         for number in range(8):
             await eventually(lambda: len(served.runner.started) > number, what="it is taken")  # noqa: B023  # evaluated in this iteration
             await served.runner.end(f"s-{number}")

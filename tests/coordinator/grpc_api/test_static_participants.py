@@ -31,13 +31,16 @@ async def test_add_list_update_remove(served: Served) -> None:
     answer = await served.registry.RegisterParticipant(static_request(headers={"x-tenant": "quiet"}, capacity=5))
     assert not answer.HasField("lease_timeout")
     assert answer.participant.services == [SERVICE]
+
     (shown,) = await listed(served)
     assert shown == answer.participant
     assert dict(shown.connection.headers) == {"x-tenant": ""}
     assert shown.connection.capacity == 5
     assert "quiet" not in str(shown)
+
     await served.registry.RegisterParticipant(static_request(target="dns:///bank.example:444"))
     assert [each.connection.target for each in await listed(served)] == ["dns:///bank.example:444"]
+
     for _ in range(2):
         await served.registry.DeregisterParticipant(pb.DeregisterParticipantRequest(name="bank"))
         assert await listed(served) == []
@@ -48,9 +51,11 @@ async def test_static_and_self_registering_participants_cannot_share_a_name(serv
     taken = await refused(served.registry.RegisterParticipant(static_request("steps")))
     assert taken.code == Code.FAILED_PRECONDITION
     assert taken.reason == "PARTICIPANT_KIND"
+
     whole = await refused(served.registry.DeregisterParticipant(pb.DeregisterParticipantRequest(name="steps")))
     assert whole.code == Code.FAILED_PRECONDITION
     assert whole.reason == "PARTICIPANT_KIND"
+
     await served.registry.RegisterParticipant(static_request())
     announcing = pb.RegisterParticipantRequest(
         name="bank",
@@ -59,6 +64,7 @@ async def test_static_and_self_registering_participants_cannot_share_a_name(serv
         descriptors=scenario_files(),
     )
     other = await refused(served.registry.RegisterParticipant(announcing))
+
     assert other.code == Code.FAILED_PRECONDITION
     assert other.reason == "PARTICIPANT_KIND"
     assert [each.name for each in await listed(served)] == ["bank", "steps"]
@@ -80,7 +86,9 @@ async def test_every_violation_is_reported_without_header_values(served: Served)
     )
     request.services.append("a/b")
     request.instance.instance_id = "i-1"
+
     refusal = await refused(served.registry.RegisterParticipant(request))
+
     assert refusal.code == Code.INVALID_ARGUMENT
     assert refusal.reason == "INVALID_REQUEST"
     assert refusal.paths == (

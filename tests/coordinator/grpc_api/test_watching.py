@@ -44,9 +44,11 @@ async def test_saga_is_streamed_until_it_ends(served: Served) -> None:
     messages = aiter(stream)
     first = await anext(messages)
     assert first.saga == (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
+
     known = aiter(watch(served, known=first.saga.write_count))
     await served.runner.end("s-1")
     last = await anext(messages)
+
     assert last.saga.state == saga_pb2.Saga.STATE_COMMITTED
     assert last.saga.write_count == 2
     assert [message.saga.write_count async for message in messages] == []
@@ -58,14 +60,17 @@ async def test_cancelled_stream_is_cleaned_up(served: Served) -> None:
     await started(served)
     stream = watch(served)
     await stream.read()
+
     for timeout_s in GROWING_TIMEOUTS_S:
         short = served.sagas.WatchSaga(pb.WatchSagaRequest(saga_id="s-1"), timeout=timeout_s)
         with suppress(grpc.aio.AioRpcError):
             await short.read()
             if served.runner.watching == 2:
                 break
+
     assert served.runner.watching == 2
     assert await short.code() is Code.DEADLINE_EXCEEDED
+
     await eventually(lambda: served.runner.watching == 1, what="the short one is gone with its deadline")
     stream.cancel()
     await eventually(lambda: served.runner.watching == 0, what="the cancelled one is gone", bound_s=BOUND_S / 2)
@@ -84,6 +89,7 @@ async def test_slow_reader_gets_backpressure(served: Served) -> None:
     while (message := await stream.read()) is not grpc.aio.EOF:
         assert isinstance(message, pb.WatchSagaResponse)
         counts.append(message.saga.write_count)
+
     assert counts == sorted(set(counts))
     assert counts[-1] == changes + 2
     assert len(counts) < changes / 2, f"{len(counts)} were kept for the client"

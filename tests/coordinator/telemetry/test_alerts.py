@@ -116,8 +116,10 @@ async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> 
         for _ in range(2):
             await scene.coordinator.client.start(locking(), ScenarioInput(note="a"))
         page = await page_with_everything(scene.metrics_port)
+
     queries = [*dashboard_queries(), *(alert.expression for alert in alerts(ALERTS.read_text("utf-8")))]
     assert {query: found for query in queries if (found := [*faults(query, page)])} == {}
+
     shown = {_metric(name) for query in dashboard_queries() for name in query_terms(query).series}
     assert {_metric(name) for name, _ in page if name.startswith("amends_")} == shown
     assert labels_on(page) == {name.replace(".", "_"): set(labels) for name, labels in names.LABELS.items()}
@@ -229,6 +231,7 @@ async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None
         for query in dashboard_queries():
             answered = await asyncio.to_thread(ask, f"query?{urlencode({'query': query})}")
             assert answered["resultType"] == "vector", query
+
         await scene.retry()
         while wanted & await asyncio.to_thread(firing):
             await pause()

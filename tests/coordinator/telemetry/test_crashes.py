@@ -57,10 +57,12 @@ async def test_spans_lost_in_a_crash_are_replayed(tmp_path: Path) -> None:
         async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="order-1")
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Compensated)
+
         await system.coordinator.kill()
         system.coordinator.set(AMENDS_OTLP_ENDPOINT=f"http://{sink.address}")
         await system.coordinator.start()
         spans = await whole_trace(system, sink)
+
     assert_whole(spans, "order-1")
     assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 rejected", "a/compensation#1 succeeded"]
 
@@ -68,6 +70,7 @@ async def test_spans_lost_in_a_crash_are_replayed(tmp_path: Path) -> None:
 async def test_survivor_replays_a_running_saga_of_the_node_that_it_fences(postgres_ledger: str, tmp_path: Path) -> None:
     saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
     cluster = {"AMENDS_LEDGER_URL": postgres_ledger, "AMENDS_LEASE_TTL_S": "3", "AMENDS_HEARTBEAT_INTERVAL_S": "1"}
+
     async with (
         receiver() as sink,
         absent() as closed,
@@ -83,6 +86,7 @@ async def test_survivor_replays_a_running_saga_of_the_node_that_it_fences(postgr
         async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Committed)
         spans = await whole_trace(system, sink)
+
     assert sent_attempts(spans) == ["a/action#1 succeeded", "b/action#1 unknown", "b/action#2 succeeded"]
 
 
@@ -99,13 +103,16 @@ async def test_saga_is_one_trace_across_two_crashes(tmp_path: Path) -> None:
             await eventually(partial(_begun, system, attempt), what=f"attempt {attempt}", bound_s=30)
             await system.coordinator.kill()
             await system.coordinator.start()
+
         async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Committed)
         spans = await whole_trace(system, sink)
+
     assert_whole(spans, "order-1")
     assert sent_attempts(spans) == [
         "a/action#1 succeeded", "b/action#1 unknown", "b/action#2 unknown", "b/action#3 succeeded",
     ]  # fmt: skip
+
     nodes = [span["amends.node"] for span in spans if span.attributes.get("amends.step") == "b"]
     assert len(set(nodes)) == 3
     assert [span["amends.step"] for span in spans if span.status_message == INTERRUPTED] == ["b", "b"]

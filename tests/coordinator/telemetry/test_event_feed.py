@@ -84,6 +84,7 @@ async def test_each_transition_is_emitted_once_without_payloads(saga: Saga) -> N
     observer.telemetry.dead_letter_opened(saga, saga.dead_letters[0])
     observer.telemetry.saga_moved(saga)
     observer.telemetry.saga_moved(replace(saga, state=SagaState.COMMITTED, failure=None))
+
     kinds = [type(event) for event in observer.events]
     assert kinds == [
         feed.SagaStarted,
@@ -130,19 +131,23 @@ async def test_retry_by_another_incarnation_is_emitted(saga: Saga) -> None:
 async def test_blocked_call_is_emitted_once(saga: Saga) -> None:
     observer = Observer()
     observer.telemetry.participant_announced(observer.instance(), ["tickets.v1.TicketService"])
+
     for _ in range(3):
         observer.telemetry.call_not_sent(
             saga, DO, Direction.ACTION, AttemptResult(outcome=Outcome.NOT_SENT, message="no")
         )
         unsent = pending_intent(saga, attempt(1, Outcome.NOT_SENT), again=Instant(NOW + 1))
         observer.telemetry.intent_moved(saga, unsent)
+
     _, waits = observer.events
     assert isinstance(waits, feed.CallBlocked)
     assert waits.no_participant
     assert waits.serving == (("theatre", ("tickets.v1.TicketService",)),)
+
     observer.telemetry.participant_announced(observer.instance("steps"), [SERVICE])
     observer.telemetry.intent_moved(saga, saga.intents[0])
     observer.telemetry.call_not_sent(saga, DO, Direction.ACTION, AttemptResult(outcome=Outcome.NOT_SENT, message="no"))
+
     again = observer.events[-1]
     assert isinstance(again, feed.CallBlocked)
     assert not again.no_participant

@@ -248,12 +248,14 @@ async def test_streams_that_their_servers_end_leave_no_task(app, tmp_path, sink,
     one = Saga("one", input=Item)
     one.step("take", take(one.input))
     before = asyncio.all_tasks()
+
     async with AsyncExitStack() as clients, deployment(tmp_path, sink) as coordinator:
         client = await clients.enter_async_context(SagaClient(coordinator.address))
         created = set()
         while not {"start stream", "call stream"} <= {task.get_name() for task in created}:
             await asyncio.gather(*(client.run(one, Item("a")) for _ in range(8)))
             created = asyncio.all_tasks() - before
+
     await eventually(lambda: all(task.done() for task in created), what="every task ends")
 
 

@@ -147,11 +147,13 @@ async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) 
             participant.plan["a/compensation"] = [NO]
             await run(coordinator, "stuck")
             await repair("compensation/1")
+
         async with in_process_coordinator(tmp_path, **exporting(ports, node_name="second")) as coordinator:
             await coordinator.announce("steps", participant.address)
             participant.plan = {"a/compensation": [Reply()]}
             await repair("compensation/2")
             await run(coordinator, "last")  # a repeated span would be counted before this one
+
         counted = spanned = Counter[tuple[str, str]]()
         async with asyncio.timeout(60):
             while any(
@@ -161,9 +163,11 @@ async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) 
                 page = await scrape(ports["metrics"])
                 counted = outcomes(page, "amends_saga_ended_total", "definition", "outcome")
                 spanned = outcomes(page, "amends_spans_calls_total", "amends_saga_definition", "amends_saga_state")
+
         assert spanned == counted == Counter({(DEFINITION, name): count for name, count in expected.items()})
         stored = [await trace_at(ports["query"], each, span_count=0) for each, _ in map(ids_sent, participant.seen)]
         assert all(len({span["spanID"] for span in spans}) == len(spans) for spans in stored)
+
     if shutil.which("promtool"):
         for query in blocks(DOCS / "guides" / "tracing.md", "promql"):
             report = await evaluate(tmp_path, as_series(page, "0+{:f}x40"), [f"{query} > 0"])

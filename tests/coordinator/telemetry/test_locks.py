@@ -22,6 +22,7 @@ INPUT = ScenarioInput(note="canary")
 async def test_a_wait_has_a_gauge_and_one_span(sink, tmp_path, caplog, capfd):
     caplog.set_level(logging.DEBUG)
     settings = {"otlp_endpoint": f"http://{sink.address}", "metrics_interval_s": 0.1, "log_level": "debug"}
+
     async with in_process_coordinator(tmp_path, **settings) as coordinator:
         client = coordinator.client
         holder = await client.start(locking(), INPUT, saga_id="holder")
@@ -39,8 +40,10 @@ async def test_a_wait_has_a_gauge_and_one_span(sink, tmp_path, caplog, capfd):
             saga_id: await sink.trace(saga_id, span_count=count)
             for saga_id, count in {"holder": 2, "waiter": 3, "late": 2}.items()
         }
+
     waits = {saga_id: [span for span in spans if span.name == "wait for locks"] for saga_id, spans in traces.items()}
     assert waits["holder"] == []
+
     (granted,) = waits["waiter"]
     root = traces["waiter"][0]
     assert granted.parent_id == root.span_id
@@ -50,6 +53,7 @@ async def test_a_wait_has_a_gauge_and_one_span(sink, tmp_path, caplog, capfd):
     assert granted.is_error is False
     assert [span.status_message for span in waits["late"]] == ["LOCK_TIMED_OUT"]
     assert sink.value("amends.saga.given_up", definition="locking", reason="lock_timeout") == 1
+
     logs = caplog.text + "".join(capfd.readouterr())
     assert "waiter" in logs
     assert "canary" not in f"{traces}{sink.series}{logs}"

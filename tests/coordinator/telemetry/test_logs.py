@@ -93,6 +93,7 @@ def test_info_logs_outcomes_and_dead_letters_only(saga: Saga, out: io.StringIO) 
         ("saga ended", "info"),
         ("driver failed", "error"),
     ]
+
     ended = lines(out)[2]
     assert ended["saga_id"] == "s-1"
     assert ended["state"] == "COMMITTED"

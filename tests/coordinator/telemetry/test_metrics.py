@@ -81,6 +81,7 @@ async def test_outcome_counters_match_the_ledger(sink: Receiver, tmp_path: Path)
         assert sink.value("amends.saga.started", definition=DEFINITION) == 52
         assert ended("committed") == await counted(coordinator, saga_pb2.Saga.STATE_COMMITTED) == 30
         assert ended("compensated") == await counted(coordinator, saga_pb2.Saga.STATE_COMPENSATED) == 20
+
         failed = await counted(coordinator, saga_pb2.Saga.STATE_COMPENSATION_FAILED)
         assert ended("compensation_failed") == failed == 2
         assert sink.value("amends.dead_letter.opened", reason="refused") == sink.value("amends.dead_letter.open") == 2
@@ -89,9 +90,11 @@ async def test_outcome_counters_match_the_ledger(sink: Receiver, tmp_path: Path)
         assert sink.value("amends.saga.running", state="running") == 0
         assert sink.value("amends.compensation.duration", definition=DEFINITION) == 20
         assert sink.value("amends.saga.duration", definition=DEFINITION, outcome="committed") == 30
+
         calls = {"method": "scenario.v1.StepService/Do", "direction": "action"}
         assert sink.value("amends.call.duration", outcome="rejected", **calls) == 22
         assert sink.value("amends.call.duration", outcome="succeeded", **calls) == 30 + 52
+
         plan(participant)
         await retry_all(coordinator)
         await sink.until(lambda _: ended("compensated") == 22, "the repaired sagas counted")
@@ -115,9 +118,11 @@ async def test_unreadable_saga_dead_letters_are_counted_once(sink: Receiver, tmp
             await coordinator.announce("steps", participant.address)
             for saga_id in ("a-state", "a-format", "an-input"):
                 await coordinator.client.start(steps("a", "b"), ScenarioInput(amount=1), saga_id=saga_id)
+
         with closing(sqlite3.connect(tmp_path / "ledger.db", timeout=10)) as outside, outside:
             for statement in DAMAGE:
                 assert outside.execute(statement).rowcount == 1
+
         participant.plan["a/action"] = [Reply()]
         async with in_process_coordinator(tmp_path, **settings(sink)):
             await sink.until(lambda it: it.value("amends.dead_letter.open") == 3, "three open dead letters")
@@ -141,6 +146,7 @@ async def test_gauges_and_ledger_batches_are_measured(sink: Receiver, tmp_path: 
         await coordinator.client.start(steps("a"), ScenarioInput(amount=1), saga_id="waits")
         await sink.until(lambda it: it.value("amends.participant.in_flight", participant="steps") == 1, "a call")
         await sink.until(lambda it: it.value("amends.saga.running", state="running") == 1, "fresh gauges")
+
         assert sink.value("amends.ledger.batch.size") == sink.value("amends.ledger.batch.duration") > 0
         assert sink.value("amends.due.lag") < 5
         assert sink.value("amends.sweeper.last_pass_age") < 5
@@ -174,6 +180,7 @@ async def test_series_do_not_grow_with_sagas(sink: Receiver, tmp_path: Path) -> 
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = coordinator.channel.unary_unary(path)
             with pytest.raises(grpc.aio.AioRpcError):
                 await call(b"")
+
         await sink.exported_again()
         assert sink.value("amends.saga.started", definition="scenario-b") == 201
         queued = ("amends.saga.queued", frozenset({("method", "scenario.v1.StepService/Do")}))  # Only a burst has it.

@@ -110,7 +110,9 @@ async def test_each_signal_has_its_own_endpoint_and_loopback_skips_the_proxy(ote
                 monkeypatch.delenv(name, raising=False)
             exports = Exports(Settings.load().telemetry(), clock=SystemClock(), node_name="")
             exports.traces.saga_started(failed_saga(compiled_errand()).saga)
+
             await asyncio.to_thread(exports.close)
+
     assert list(requests) == ["/my-traces"]
     assert traces.spans
     assert sink.series

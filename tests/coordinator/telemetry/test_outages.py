@@ -137,6 +137,7 @@ async def test_healthy_system_fires_nothing_when_idle_busy_sleeping_or_restarted
             await request()
             node.repeat(request)
         busy = await observe(node.port, patience_s=20)
+
     async with running(tmp_path, connect_gate_s=20) as node:
         restarted = await observe(node.port, patience_s=20)
     restart = {name: f"{idle.get(name, '_').partition('+')[0]} stale {values}" for name, values in restarted.items()}
@@ -266,12 +267,14 @@ async def test_failing_ledger(tmp_path, postgres_ledger, fault):
                 ledger.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
             else:
                 ledger.execute(FAIL_WRITES.format(*WRITE_ERRORS[fault]).encode())
+
             node.repeat(node.start)
             try:
                 alerts = await node.alerts("api_errors_total" if fault == "full" else "ledger_unavailable_total")
             finally:
                 server.execute(allow + b"true")
                 ledger.execute("DROP FUNCTION IF EXISTS fail CASCADE")
+
     assert alerts & {"AmendsLedgerUnavailable", "AmendsStartsFailing", "AmendsSweeperStuck"}
 
 
@@ -328,6 +331,7 @@ async def test_draining_node_fires_nothing(tmp_path):
     ready = []
     settings = QUICK | {"ledger_url": "memory:", "port": 0, "prometheus_port": port, "stop_grace_s": 60}
     serving = asyncio.create_task(serve(Settings.load(**settings), ready=ready.append, stopping=stopping))
+
     await eventually(lambda: ready, what="the coordinator listens")
     released = asyncio.Event()
     async with (
@@ -342,6 +346,7 @@ async def test_draining_node_fires_nothing(tmp_path):
         series = await observe(port, patience_s=20)
         released.set()
         await serving
+
     assert await fired(tmp_path, series) <= {"AmendsLedgerSlow"}
 
 

@@ -60,14 +60,17 @@ async def test_metrics_match_the_ledger(tmp_path: Path) -> None:
         port = free_port()
         folder = tmp_path / str(port)
         folder.mkdir()
+
         async with in_process_coordinator(folder, **settings(port)) as coordinator, raw_steps() as participant:
             await coordinator.announce("steps", participant.address)
             for number in range(3):
                 await coordinator.client.run(
                     steps("a"), ScenarioInput(amount=1), saga_id=f"order-{number}", timeout=BOUND
                 )
+
             page = await scrape_until(port, lambda page: value(page, "amends_saga_ended_total", **RAN) == 3)
             assert value(page, "amends_saga_duration_seconds_count", **RAN) == 3
+
             await scrape_until(port, lambda page: 0 < value(page, "amends_sweeper_last_pass_age_seconds") < 60)
             await scrape_until(port, lambda page: ("amends_dead_letter_open", frozenset()) in page)
 
@@ -80,9 +83,11 @@ async def test_api_errors_are_counted_for_known_methods(tmp_path: Path) -> None:
         for request in (unregistered, unregistered, saga_service_pb2.StartSagaRequest()):
             with pytest.raises(grpc.aio.AioRpcError):
                 await coordinator.sagas.StartSaga(request)
+
         unknown: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = coordinator.channel.unary_unary("/amends.v1.S/Odd")
         with pytest.raises(grpc.aio.AioRpcError):
             await unknown(b"")
+
         page = await scrape(port)
         counted = {
             tuple(sorted(labels)): count for (name, labels), count in page.items() if name == "amends_api_errors_total"
@@ -129,6 +134,7 @@ async def test_draining_node_keeps_its_metrics_current(tmp_path: Path, postgres_
     port = free_port()
     node = AsyncExitStack()
     given = {"ledger_url": postgres_ledger, "stop_grace_s": 60, **settings(port)}
+
     async with node:
         async with raw_steps() as participant:
             coordinator = await node.enter_async_context(in_process_coordinator(tmp_path, **given))
@@ -140,6 +146,7 @@ async def test_draining_node_keeps_its_metrics_current(tmp_path: Path, postgres_
             await join_and_die(postgres_ledger)
             await scrape_until(port, lambda page: value(page, "amends_peer_fenced_total") == 1)
             await scrape_until(port, lambda page: value(page, "amends_sweeper_last_pass_age_seconds") < 0.2)
+
         await stopping
 
 

@@ -59,11 +59,14 @@ async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: P
     ):
         assert isinstance(await run(coordinator, participant, "s-1"), Committed)
         spans = await sink.trace("s-1", span_count=4)
+
     root = assert_whole(spans, "s-1")
     assert not root.is_error
     assert attempts_of(spans) == ["a/action#1 unknown", "a/action#2 succeeded", "b/action#1 succeeded"]
+
     sent = {seen.metadata["traceparent"] for seen in participant.seen}
     assert sent == {f"00-{span.trace_id}-{span.span_id}-01" for span in spans if span is not root}
+
     failed = next(span for span in spans if span.is_error)
     assert failed["rpc.system.name"] == "grpc"
     assert failed["rpc.response.status_code"] == "UNAVAILABLE"
@@ -76,14 +79,17 @@ async def test_on_compensated_calls_are_exported_when_they_settle(sink: Receiver
     saga = steps("a", retry=ONCE_MORE)
     saga.on_compensated("letter", Do(name="letter", amount=1), retry=ONCE_MORE)
     plan = {"a": [NO], "letter": [LOST, Reply(delay_s=0.1)]}
+
     async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps(plan) as participant:
         await coordinator.announce("steps", participant.address)
         handle = await coordinator.client.start(saga, ScenarioInput(amount=1), saga_id="s-1")
         assert isinstance(await handle.wait(timeout=BOUND), Compensated)
         spans = await sink.trace("s-1", span_count=4)
+
     root = next(span for span in spans if span.name.startswith("saga "))
     assert attempts_of(spans) == ["a/action#1 rejected", "letter/action#1 unknown", "letter/action#2 succeeded"]
     assert all(span.parent_id == root.span_id for span in spans if span is not root)
+
     sent = {seen.metadata["traceparent"].split("-")[2] for seen in participant.seen}
     assert sent == {span.span_id for span in spans if span is not root}
     assert spans[-1].end_ns - spans[-1].start_ns >= 1e8
@@ -96,6 +102,7 @@ async def test_failed_saga_is_exported_at_ratio_zero(sink: Receiver, tmp_path: P
         participant.plan["b/action"] = [NO]
         assert isinstance(await run(coordinator, participant, "bad"), Compensated)
         spans = await sink.trace("bad", span_count=4)
+
     root = assert_whole(spans, "bad")
     assert root.is_error
     assert root.events == ("amends.saga.failure",)
@@ -110,6 +117,7 @@ async def test_caller_context_sets_parent_and_sampling(
 ) -> None:
     trace_id = "0af7651916cd43dd8448eb211c80319c"
     parent_id = "b7ad6b7169203331"
+
     async with (
         in_process_coordinator(tmp_path, **settings(sink, trace_ratio=0.0)) as coordinator,
         raw_steps() as participant,
@@ -120,6 +128,7 @@ async def test_caller_context_sets_parent_and_sampling(
             root = assert_whole(await sink.trace("s-1", span_count=2), "s-1")
             assert root.trace_id == trace_id
             assert root.parent_id == parent_id
+
     (seen,) = participant.seen
     assert seen.metadata["traceparent"].split("-")[1] == trace_id
     assert seen.metadata["traceparent"].endswith(flags)
@@ -148,6 +157,7 @@ async def test_repairs_and_restarts_repeat_no_span(sink, tmp_path, monkeypatch):
     """The receiver fails the test if a span arrives twice."""
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")
     replies = [NO, Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="still no"), Reply()]
+
     async with raw_steps({"b": [NO], "undo_a": replies}) as participant:
         for repair in (1, 2):
             async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator:
@@ -158,6 +168,7 @@ async def test_repairs_and_restarts_repeat_no_span(sink, tmp_path, monkeypatch):
                 )
                 await operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel).RetryDeadLetter(request)
                 spans = await sink.trace("s-1", span_count=4 + 2 * repair)
+
     root, *continued = (span for span in sink.spans if span.name.startswith("saga "))
     assert [span["amends.saga.state"] for span in (root, *continued)] == [*["COMPENSATION_FAILED"] * 2, "COMPENSATED"]
     assert {span.parent_id for span in spans if span is not root} == {root.span_id}
@@ -183,6 +194,7 @@ async def test_client_driven_saga_is_traced_and_counted(sink, tmp_path):
     async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator, raw_steps({}) as participant:
         await coordinator.announce("steps", participant.address)
         client = await RawClient(coordinator.channel).open(name="trip")
+
         await client.execute("a")
         await client.announce("hotel")
         await client.report("hotel", "booking")
@@ -192,6 +204,7 @@ async def test_client_driven_saga_is_traced_and_counted(sink, tmp_path):
             lambda _: sink.value("amends.saga.ended", definition="client:trip", outcome="committed") == 1,
             "the saga is counted",
         )
+
     assert sink.value("amends.saga.started", definition="client:trip") == 1
     assert {span.name for span in spans} == {"saga client:trip", "scenario.v1.StepService/Do", "client effect"}
     assert attempts_of(spans) == ["a/action#1 succeeded", "hotel/action#1 succeeded"]
@@ -201,13 +214,16 @@ async def test_client_driven_saga_is_traced_and_counted(sink, tmp_path):
 async def test_sleeping_saga_shows_its_calls_and_a_restart_repeats_none(sink, tmp_path):
     saga = steps("a")
     saga.sleep("nap", timedelta(minutes=1))
+
     async with raw_steps() as participant:
         async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator:
             await coordinator.announce("steps", participant.address)
             await coordinator.client.start(saga, ScenarioInput(), saga_id="s-1")
             assert attempts_of(await sink.trace("s-1", span_count=1)) == ["a/action#1 succeeded"]
+
         async with in_process_coordinator(tmp_path, **settings(sink)) as coordinator:
             await coordinator.sagas.AbortSaga(saga_service_pb2.AbortSagaRequest(saga_id="s-1", reason="enough"))
             spans = await sink.trace("s-1", span_count=4)
+
     assert attempts_of(spans) == ["a/action#1 succeeded", "a/compensation#1 succeeded"]
     assert {span.name for span in spans} >= {"saga scenario-a", "sleep nap"}

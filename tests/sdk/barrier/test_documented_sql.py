@@ -73,6 +73,7 @@ def test_concurrent_duplicates_run_once(database: Database) -> None:
     first = database.begin()
     second = database.begin()
     assert first.claim("k")
+
     answers: list[object] = []
     waiting = Thread(target=lambda: answers.append(second.claim("k")))
     waiting.start()
@@ -83,12 +84,16 @@ def test_concurrent_duplicates_run_once(database: Database) -> None:
     first.run("finish", "ledger", "k", b"response", None)
     first.connection.commit()
     waiting.join()
+
     assert answers == [False]
     assert second.run("read", "ledger", "k").fetchone() == ("done", b"hash", b"response", None, None, None, None)
+
     third = database.begin()
     assert third.claim("other")
+
     third.connection.rollback()
     assert second.claim("other")
+
     for call in (first, second, third):
         call.connection.close()
 
@@ -112,11 +117,13 @@ def test_tombstone_blocks_late_action(database: Database) -> None:
     action = database.begin()
     assert compensation.claim("saga/step/compensation")
     assert compensation.claim("saga/step/action", "null")
+
     compensation.run("finish", "ledger", "saga/step/compensation", b"", None)
     compensation.connection.commit()
     assert not action.claim("saga/step/action")
     assert action.state("saga/step/action") == "null"
     assert action.state("saga/step/compensation") == "done"
+
     for call in (compensation, action):
         call.connection.close()
 
@@ -140,10 +147,12 @@ def test_purge_respects_the_horizon(database: Database) -> None:
     for number in range(3):
         assert call.claim(f"old-{number}", "null", step_time=OLD)
     assert call.claim("young", "null")
+
     call.run("forget", HORIZON)
     call.run("forget", HORIZON - timedelta(days=1))
     call.connection.commit()
     assert [call.run("purge", HORIZON, 2).rowcount for _ in range(3)] == [2, 1, 0]
+
     call.connection.commit()
     assert call.state("old-0") is None
     assert call.state("young") == "null"

@@ -368,6 +368,7 @@ async def test_current_barrier_judges_the_old_rows_of_every_release(
     """S3, S4: the rows are of a spend of 5 points, which stands in one saga and was given back in the other."""
     stands = definition(lookup=True)
     undone = definition(lookup=True)
+
     committed, _ = await proxied.play(stands, 5, "")
     compensated, _ = await proxied.play(undone, 5, "roll back")
     monkeypatch.setattr(proxied.proxy, "channel", current_barriers[language])
@@ -379,15 +380,19 @@ async def test_current_barrier_judges_the_old_rows_of_every_release(
         assert letter.error_reason == "BARRIER_KEY_REUSED"
         assert f"key {other.saga_id}/spend/action" in letter.last_error
         earlier = other.saga_id
+
     found = await proxied.play_again(stands, earlier, 5, "lose the request")
     assert found.state == saga_pb2.Saga.STATE_COMMITTED
     assert proxied.database.points(stands.name) == INITIAL_POINTS - 5
+
     await proxied.play_again(stands, found.saga_id, 5, "roll back")
     assert proxied.database.points(stands.name) == INITIAL_POINTS
+
     earlier = compensated.saga_id
     for first in ("", "lose the request"):
         repeat = await proxied.play_again(undone, earlier, 5, first)
         assert repeat.state == saga_pb2.Saga.STATE_COMPENSATED
         assert repeat.failure.reason == "HANGING_ACTION"
         earlier = repeat.saga_id
+
     assert proxied.database.points(undone.name) == INITIAL_POINTS

@@ -92,6 +92,7 @@ async def test_transaction_and_lookup(servers, database, plain, driver):
         refused = Step(saga_id="refused")
         replay = Step(saga_id="done", headers=REPLAY)
         retriable = Step(saga_id="done", kind="retriable")
+
         async with cancelled_waits(servers):
             for call, step in [
                 (participant.do, done),
@@ -104,9 +105,11 @@ async def test_transaction_and_lookup(servers, database, plain, driver):
                 assert_unknown(await call(done))
             for call in (participant.find, participant.find, participant.do):
                 assert_unknown(await call(absent))
+
             participant.handlers.do = reject
             for call in (participant.do, participant.do, participant.find):
                 assert_unknown(await call(refused))
+
         assert (await participant.do(replay)).effect_id == "1"
         assert (await participant.do(done)).sealed
         assert (await participant.do(refused)).sealed
@@ -158,8 +161,10 @@ async def test_outbox(servers, database, django):
             while len(cancelled) < 4 and not publisher.events:
                 await pause()
             assert publisher.events == []
+
         free.set()
         assert {event.key for event in await publisher.received(2)} == {"slow", "unconfirmed"}
+
     engine.dispose()
 
 
@@ -180,12 +185,14 @@ async def test_go(servers, database, tmp_path):
             refused = step("refused")
             replay = step("done", terms=REPLAY)
             retriable = step("done", kind="retriable")
+
             async with cancelled_waits(servers):
                 for call in (done.spend, done.spend, replay.spend, done.find, retriable.find, *[done.give_back] * 2):
                     assert_unknown(await call())
                 assert_unknown(await done.spend())
                 for call in (absent.find, absent.find, absent.spend, *[lambda: refused.spend(1000)] * 2, refused.find):
                     assert_unknown(await call())
+
             assert not isinstance(await replay.spend(), points_calls.Refused)
             assert (await done.spend()).sealed
             assert (await refused.spend(1000)).sealed

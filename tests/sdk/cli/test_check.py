@@ -64,9 +64,12 @@ pay = trip.pivot("pay", Pay(booking_id=hold.response.hold_id, key_uuid="fixed"),
 trip.on_compensated("sorry", Pay(booking_id=trip.id), participant="desk")
 """
     )
+
     done = check(runner, "trips.py")
+
     assert done.exit_code == 0
     assert done.stderr == ""
+
     version = done.stdout.partition("version ")[2][:16]
     assert (
         done.stdout
@@ -144,6 +147,7 @@ trip.step("astray", method(Lodging.Astray, AstrayRequest, PayResponse)())
     )
     done = check(runner, "bad.py")
     assert done.exit_code == 1
+
     head, *faults = done.stdout.splitlines()
     assert head == "trip: 2 faults  (bad.py:trip)"
     assert [line.partition(": ")[0] for line in faults if line] == [
@@ -227,7 +231,9 @@ trip.pivot("pay", Pay())
 """
     )
     command = [sys.executable, "-m", "amends.cli", "check", "loud.py", "--json"]
+
     done = subprocess.run(command, check=False, capture_output=True, text=True)
+
     assert [each["name"] for each in json.loads(done.stdout)["definitions"]] == ["trip"]
     assert all(word in done.stderr for word in ("written", "called", "kept back", "buffered"))
 
@@ -356,6 +362,7 @@ def test_json_report(folder: Path, runner: CliRunner) -> None:
     assert bad["name"] == "trip"
     assert "steps" not in bad
     assert [(each["path"], each["step"]) for each in bad["faults"]] == [("steps[1].action.method", "pay")]
+
     (good,) = json.loads(check(runner, definition_file(folder, carries_types=True), "--json").stdout)["definitions"]
     assert good["faults"] == []
     assert [each["step"] for each in good["warnings"]] == ["book", "pay"]

@@ -52,12 +52,15 @@ def test_printed_group_is_accepted_as_a_filter(api: SagaApi, runner: CliRunner) 
     command = ["deadletter", "list", "--coordinator", f'"{api.address}"\r']
     line = runner.invoke(app, command).stdout.splitlines()[0]
     runner.invoke(app, [*command, *shlex.split(line.rpartition("(")[2].rstrip(")"))])
+
     sent = api.operator_requests[-1]
     assert sent.method == SHIP
     assert sent.error_reason == "-"
     assert sent.last_status_code == ""
+
     runner.invoke(app, [*command, "--method", "ShippingService/Ship"])
     assert api.operator_requests[-1].method == SHIP
+
     api.dead_letters.groups.add(method=SHIP.replace("v1", "v2"))
     assert "Add its package" in runner.invoke(app, [*command, "--method", "ShippingService/Ship"]).stderr
 
@@ -75,7 +78,9 @@ def test_dead_letters_are_counted_by_kind_and_listed(api: SagaApi, runner: CliRu
     )
     whole = DeadLetterGroup(reason=DeadLetter.REASON_DRIVER_FAILED, dead_letter_count=1, oldest_open_time=at(0))
     api.dead_letters = ListDeadLettersResponse(dead_letters=[letter], groups=[group, whole], next_page_token="more")
+
     done = runner.invoke(app, ["deadletter", "list", "--limit", "1", "--coordinator", api.address])
+
     lines = done.stdout.splitlines()
     assert lines[0].startswith("  412 of PaymentsService/Void, UNAVAILABLE  BUDGET_SPENT  since 2026-")
     assert lines[1].startswith("    1 of whole sagas  DRIVER_FAILED  since 2026-")
@@ -193,17 +198,22 @@ def test_response_uses_the_method_type(api: SagaApi, runner: CliRunner, tmp_path
     (tmp_path / "response.json").write_text('{"shipmentId": "s-9"}')
     command = ["deadletter", "resolve", letter, "happened", "--reason", "asked them", "--coordinator", api.address]
     done = runner.invoke(app, [*command, "--response", f"@{tmp_path / 'response.json'}"])
+
     assert done.exit_code == 0
     assert done.stderr == ""
+
     (request,) = api.operator_requests
     assert isinstance(request, ResolveDeadLetterRequest)
+
     sent = ShipResponse()
     assert request.response.Unpack(sent)
     assert sent.shipment_id == "s-9"
     assert request.resolution == RESOLUTION_HAPPENED
+
     wrong = runner.invoke(app, [*command, "--response", '{"shipment": 1}'])
     assert wrong.exit_code == 1
     assert wrong.stderr.startswith("--response: field shipment of shop.shipping.v1.ShipResponse: unknown field")
+
     missing = runner.invoke(app, ["deadletter", "resolve", "order-8/x/action/1", *command[3:], "--response", "{}"])
     assert missing.stderr == (
         "saga order-8 has no dead letter order-8/x/action/1.\nList dead letters with `amends deadletter list`.\n"

@@ -60,7 +60,9 @@ async def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator
 async def test_last_applied_version_is_the_default(tmp_path: Path, run: Run) -> None:
     (tmp_path / "one.py").write_text(MODULE.format(minutes=1))
     (tmp_path / "two.py").write_text(MODULE.format(minutes=2))
+
     text = [(await run("apply", name)).stdout for name in ("one.py", "one.py", "two.py", "one.py")]
+
     versions = [line.split()[1].rstrip(":") for line in text]
     assert [line.partition(": ")[2] for line in text] == [
         "new\n",
@@ -69,14 +71,17 @@ async def test_last_applied_version_is_the_default(tmp_path: Path, run: Run) -> 
         f"changed, new sagas begin with it (before: {versions[2]})\n",
     ]
     assert versions[0] == versions[1] == versions[3] != versions[2]
+
     head, newest, oldest = (await run("list")).stdout.splitlines()
     assert head.split() == ["DEFINITION", "VERSION", "STEPS", "REGISTERED"]
     assert newest.split()[:3] == ["errand", versions[2], "1"]
     assert not newest.endswith("  default")
     assert oldest.split()[1] == versions[0]
     assert oldest.endswith("default")
+
     shown = json.loads((await run("list", "--json", "--limit", "1")).stdout)["definitions"]
     assert [(each["version"], each["default"]) for each in shown] == [(versions[2], False)]
+
     nothing = await run("list", "--name", "nobody")
     assert nothing.stdout == ""
     assert nothing.stderr == "no definition is called nobody\n"

@@ -55,6 +55,7 @@ async def test_events_are_printed(tmp_path: Path) -> None:
             handle = await client.start(steps("hold", "pay", undo_retry=ONE_REFUSAL), ScenarioInput(), saga_id="t-1")
             await shown.wait_for_output("t-1  hold → Do  waiting  no participant announces scenario.v1.StepService")
             await shown.wait_for_output("no participant is registered; the saga continues when you start one")
+
             async with participant(tmp_path, address):
                 assert isinstance(await handle.wait(), CompensationFailed)
                 await shown.wait_for_output("COMPENSATION_FAILED")
@@ -63,8 +64,11 @@ async def test_events_are_printed(tmp_path: Path) -> None:
                 done = command(repair)
                 assert done.returncode == 0, done.stderr
                 await shown.wait_for_output("t-1  COMPENSATED in ")
+
             await shown.wait_for_output("- steps  at 127.0.0.1:")
+
         shown.stop(signal.SIGINT)
+
     assert not kept(tmp_path)
     assert "+ steps  at 127.0.0.1:" in shown.text
     assert "t-1  pay → Do  rejected  " in shown.text
@@ -85,10 +89,12 @@ async def test_handler_exception_is_printed_once_and_not_stored(tmp_path: Path) 
         address = await shown.address()
         server = ParticipantServer("steps", coordinator=address)
         server.add(Broken(Journal(tmp_path / "journal.jsonl"), tmp_path / "script.json"))
+
         async with server, SagaClient(address) as client, grpc.aio.insecure_channel(address) as channel:
             await client.start(steps("hold", retry=QUICK), ScenarioInput(), saga_id="t-1")
             await shown.wait_for_output("attempt 3  same error")
             stored = await SagaServiceStub(channel).GetSaga(GetSagaRequest(saga_id="t-1"))
+
     assert shown.text.count("    KeyError: 'card 4242") == 1
     assert f"    at {__file__}:" in shown.text
     assert "KeyError" in str(stored)

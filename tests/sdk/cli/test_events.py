@@ -57,6 +57,7 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
     )
     printer.print_event(ended)
     printer.print_event(FAILED_CALL)
+
     _, *lines = capsys.readouterr().out.splitlines()
     first = "t-1  hold → Hold  returned an error  4 ms  INTERNAL  returned \\x1b[31mNone  retry in 50 ms"
     assert lines == [
@@ -92,6 +93,7 @@ def test_repair_commands_include_the_address(capsys: pytest.CaptureFixture[str])
     printer = EventPrinter(ledger="kept")
     printer.ready("127.0.0.1:7071")
     printer.print_event(letter)
+
     _, *lines = capsys.readouterr().out.splitlines()
     assert lines == [
         "t-1  dead letter  the saga  DRIVER_FAILED",

@@ -114,11 +114,13 @@ def test_terminal_is_redrawn_until_ctrl_c(api: SagaApi) -> None:
     begun.write_count = 1
     api.changes[begun.saga_id] = [begun, None, None, begun]
     api.stays_open = {begun.saga_id}
+
     with terminal("saga", "get", begun.saga_id, "--follow", "--coordinator", api.address) as shown:
         shown.shows("reconnecting ...")
         shown.shows("Ctrl-C to stop", times=3)
         shown.process.send_signal(signal.SIGINT)
         assert shown.ended() == 130
+
     assert "Traceback" not in shown.text
     drawn, _, last = shown.text.rpartition(CLEARED_LINE)
     assert "lines above" in drawn
@@ -197,6 +199,7 @@ async def test_follow_survives_a_coordinator_kill(tmp_path: Path) -> None:
                 await coordinators.enter_context(dev(tmp_path, *again)).address()
                 async with participant(tmp_path, address):
                     assert await asyncio.to_thread(shown.ended) == 0
+
     last = COLOUR.sub("", shown.text.rpartition(CLEARED_LINE)[2])
     assert "  COMMITTED  in " in last
     assert len(set(re.findall(r"  node (\S+)", last))) == 2

@@ -99,6 +99,7 @@ def test_generated_modules_work(protos: Path, runner: CliRunner, tmp_path: Path)
         app,
         ["generate", str(protos / "bakery.proto"), "bakery/v1/cake.proto", "-I", "protos", "--out", "made"],
     )
+
     assert done.exit_code == 0, done.stderr
     assert done.stdout.splitlines() == [
         "wrote made/bakery/v1/bakery_pb2.py",
@@ -109,6 +110,7 @@ def test_generated_modules_work(protos: Path, runner: CliRunner, tmp_path: Path)
         "wrote made/bakery/v1/cake_pb2.pyi",
     ]
     assert "aio.ServicerContext" in (tmp_path / "made/bakery/v1/bakery_pb2_grpc.pyi").read_text("utf-8")
+
     used = subprocess.run([sys.executable, "-c", USE], cwd="made", check=False, capture_output=True, text=True)
     assert used.returncode == 0, used.stderr
 

@@ -127,5 +127,7 @@ def test_printed_payload_is_accepted():
         "struct": {"a": [1, None]},
         "[extra]": "YQ==",
     }
+
     message = parse(json.dumps({"@type": "type.googleapis.com/Sample", **value}))
+
     assert MessageToDict(message, descriptor_pool=POOL) == value

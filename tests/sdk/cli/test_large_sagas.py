@@ -30,18 +30,21 @@ def call(step, state=Intent.STATE_SUCCEEDED, *, code="OK", method="shop.Stock/Re
 def test_summary_is_short_counts_every_call_once_and_shows_each_kind_of_failure(seed):
     choose = random.Random(seed)
     methods = [f"shop.Stock/Method{n}" for n in range(choose.choice([1, 5, 200]))]
+
     saga = Saga()
     for n in range(choose.randrange(1, 600)):
         step = choose.choice([f"line.{n}", f"tool_{n}"])
         code = choose.choices(["OK", "A", "B"], [100, 20, 1])[0]
         state = Intent.STATE_SUCCEEDED if code == "OK" else Intent.STATE_REJECTED
         saga.intents.append(call(step, state, code=code, method=choose.choice(methods)))
+
     saga.failure.step = saga.intents[-1].step
     summary = summarize(saga)
     everything = [*summary.intents, *(each for fold in summary.folds for each in fold.intents)]
     assert Counter(each.step for each in everything) == Counter(each.step for each in saga.intents)
     assert len(summary.rows) <= MAX_ROWS
     assert saga.intents[-1] in summary.intents
+
     codes = {each.attempts[0].status_code for each in saga.intents}
     assert {each.attempts[0].status_code for each in summary.intents} >= codes - {"OK"}
     assert summarize(saga, ["*"]).intents == list(saga.intents)

@@ -20,6 +20,7 @@ def test_one_line_per_saga(api: SagaApi, runner: CliRunner) -> None:
     api.sagas = {saga.saga_id: saga for saga in (stuck_saga(), committed_saga())}
     done = runner.invoke(app, ["saga", "list", "--coordinator", api.address])
     assert done.exit_code == 0, done.stderr
+
     lines = [line.split() for line in done.stdout.splitlines()]
     assert lines == [
         ["SAGA", "DEFINITION", "STATE", "PROGRESS", "STARTED", "DURATION"],
@@ -46,9 +47,12 @@ def test_list_filters_and_pages(api: SagaApi, runner: CliRunner) -> None:
         api.sagas[f"s{number}"] = Saga(saga_id=f"s{number}", state=Saga.STATE_COMPENSATED)
     api.sagas["other"] = Saga(saga_id="other", state=Saga.STATE_RUNNING)
     command = ["saga", "list", "--state", "compensated", "--coordinator", api.address]
+
     some = runner.invoke(app, [*command, "--limit", "5"])
+
     assert [line.split()[0] for line in some.stdout.splitlines()[1:]] == ["s0", "s1", "s2", "s3", "s4"]
     assert some.stderr == "these are the newest 5; --limit shows more\n"
+
     every = runner.invoke(app, [*command, "--limit", "6"])
     assert len(every.stdout.splitlines()) == 7
     assert every.stderr == ""
@@ -75,9 +79,12 @@ def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
         "--updated-since 2h --updated-until 1m --stalled-for 1h30m --without-waits"
     )
     before = datetime.now(UTC)
+
     done = runner.invoke(app, ["saga", "list", *options.split(), "--coordinator", api.address])
+
     assert done.exit_code == 0
     assert done.stderr == "no sagas match the filters\n"
+
     (sent,) = api.listed
     assert list(sent.states) == [Saga.STATE_RUNNING, Saga.STATE_COMPENSATING]
     assert sent.definition_name == "order"
@@ -97,6 +104,7 @@ def test_every_filter_is_sent(api: SagaApi, runner: CliRunner) -> None:
     )
     assert sent.stalled_for.ToTimedelta() == timedelta(minutes=90)
     assert sent.without_waits
+
     api.listed.clear()
     runner.invoke(app, ["saga", "list", "--coordinator", api.address])
     assert [sent.ListFields() for sent in api.listed] == [[(sent.DESCRIPTOR.fields_by_name["page_size"], 51)]]
@@ -136,6 +144,7 @@ def test_json_line_per_saga(api: SagaApi, runner: CliRunner) -> None:
         saga.input.CopyFrom(Any())
         saga.input.Pack(PlaceOrder(sku="teapot"))
         api.sagas[saga.saga_id] = saga
+
     done = runner.invoke(app, ["saga", "list", "--json", "--limit", "2", "--coordinator", api.address])
     shown = [json.loads(line) for line in done.stdout.splitlines()]
     assert [(each["sagaId"], each["input"]["sku"], each["stepCount"]) for each in shown] == [
@@ -143,6 +152,7 @@ def test_json_line_per_saga(api: SagaApi, runner: CliRunner) -> None:
         ("s1", "teapot", 2),
     ]
     assert done.stderr == "these are the newest 2; --limit shows more\n"
+
     api.sagas.clear()
     nothing = runner.invoke(app, ["saga", "list", "--json", "--coordinator", api.address])
     assert nothing.exit_code == 0

@@ -140,19 +140,24 @@ async def test_one_command_drains_dead_letters_at_the_chosen_rate(deployed, caps
     ids = await system.park(COUNT, "a")
     await system.park(1, "other")
     system.steps.broken = False
+
     command = f"deadletter retry-all --participant steps --step a --cause refused --reason back --rate {RATE}"
     assert f"{COUNT} dead letters match" in await system.cli(f"{command} --dry-run")
     assert await system.audit() == []
+
     began_s = time.monotonic()
     assert f"{COUNT} retried, 0 already closed, 0 refused" in await system.cli(command)
+
     took_s = time.monotonic() - began_s
     await system.settle()
     assert "0 dead letters: 0 retried" in await system.cli(command)
     assert Counter(system.steps.undone) == {(each, "a"): 1 for each in ids}
     assert sorted(entry.saga_id for entry in await system.audit()) == sorted(ids)
+
     left = await system.api.sagas.ListSagas(ListSagasRequest(states=[Saga.STATE_COMPENSATION_FAILED]))
     assert [saga.saga_id for saga in left.sagas] == ["other-0"]
     assert took_s >= (COUNT - 1) / RATE - CATCH_UP_S
+
     if "DRAIN_COUNT" in os.environ:
         with capsys.disabled():
             sys.stdout.write(
@@ -165,6 +170,7 @@ async def test_one_command_drains_dead_letters_at_the_chosen_rate(deployed, caps
 async def test_interrupted_and_overlapping_runs_apply_each_effect_once_in_order(system, monkeypatch):
     monkeypatch.setattr("amends._operator.bulk.PAGE_SIZE", 7)
     monkeypatch.setattr("amends._operator.bulk.CONCURRENCY", 2)
+
     ids = await system.park(6, "a", "b")
     system.steps.broken = False
     first, stale = (BulkRun(system.api, pb.RetryDeadLetterRequest(reason="back")) for _ in range(2))
@@ -173,6 +179,7 @@ async def test_interrupted_and_overlapping_runs_apply_each_effect_once_in_order(
     task = asyncio.create_task(first.apply(lambda _: task.cancel()))
     await asyncio.wait([task])
     assert 0 < first.progress.applied < 12
+
     progress = await stale.apply()
     await system.settle()
     assert progress.done == 12
@@ -200,14 +207,17 @@ async def test_bulk_refusals_and_resolution(system):
     await system.park(3, "a")
     for options in ("--rate 0", "--rate nan", "--saga ''", "--cause bad", "--timeout 2h", "--timeout soon"):
         await system.cli(f"deadletter retry-all --reason x {options}", exit_code=2)
+
     assert "reason: is required" in await system.cli("deadletter retry-all --reason ' '", exit_code=1)
     assert "add --yes" in await system.cli("deadletter resolve-all undone-by-hand --reason x", exit_code=2)
     assert "3 refused" in await system.cli("deadletter resolve-all did-not-happen --reason x --yes", exit_code=1)
     assert await system.audit() == []
     assert "3 retried" in await system.cli("deadletter retry-all --reason 'too early'")
+
     await system.settle()
     assert "participant steps  step a  definition scenario-a-rejected" in await system.cli("deadletter list")
     assert "3 resolved" in await system.cli("deadletter resolve-all undone-by-hand --reason x --yes")
+
     await system.shows("a-2", "COMPENSATED")
     assert system.steps.undone == []
 
@@ -219,14 +229,17 @@ async def test_restored_ledger_starts_under_a_hold(tmp_path):
         assert "warning" not in await system.cli("hold place participant steps --reason maintenance")
         await system.client.start(steps("a"), ScenarioInput(), saga_id="s")
         await system.shows("s", "on hold (participant steps): maintenance")
+
     async with running(shutil.copytree(live, tmp_path / "restored"), start_held=True) as system:
         assert "maintenance" in await system.cli("hold list")
         await system.cli("hold release participant steps")
         await system.shows("s", "on hold (everything)")
         assert system.steps.log == []
+
         await system.cli("hold release everything --reason checked")
         await system.settle()
         assert system.steps.log == ["do a"]
+
         entries = await system.audit()
         assert [entry.verb for entry in entries] == ["ReleaseHold", "ReleaseHold", "PlaceHold", "PlaceHold"]
         assert entries[-1].details_json == '{"scope": "PARTICIPANT", "target": "steps"}'

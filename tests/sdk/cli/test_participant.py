@@ -74,22 +74,27 @@ async def test_add_list_and_remove(tmp_path: Path, address: str, run: Run) -> No
         added = await run("add", "acme", "--target", where, "--header", "x-tenant=quiet", "--capacity", "4")
     assert added.exit_code == 0
     assert added.stdout == f"participant acme at {where} serves:\n  acme.v1.ChargeService\n"
+
     announce_and_leave(address, leave=False)
     lines = [line.split() for line in (await run("list")).stdout.splitlines()]
     assert lines[0] == ["PARTICIPANT", "ADDRESS", "CAPACITY", "LEASE", "SERVICES"]
     assert lines[1] == ["acme", where, "4", "static", "acme.v1.ChargeService"]
     assert [*lines[2][:3], lines[2][-1]] == ["steps", "127.0.0.1:9", "-", "scenario.v1.StepService"]
+
     first, second = json.loads((await run("list", "--json")).stdout)["participants"]
     assert first["connection"]["target"] == where
     assert first["connection"]["headers"] == {"x-tenant": ""}
     assert second["instances"][0]["address"] == "127.0.0.1:9"
     assert (await run("remove", "acme")).stdout == "participant acme removed\n"
+
     again = await run("remove", "acme")
     assert again.exit_code == 0
     assert again.stderr == "there is no participant acme; nothing was changed\n"
+
     own = await run("remove", "steps")
     assert own.exit_code == 1
     assert "announces itself" in own.stderr
+
     announce_and_leave(address, leave=True)
     assert "no live instances" in (await run("list")).stdout
 
@@ -103,6 +108,7 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
         'syntax = "proto3";\npackage plain;\nservice Tills { rpc Pay(Paid) returns (Paid); }\nmessage Paid {}\n'
     )
     junk.write_text("no descriptors\n")
+
     for arguments, text in (
         (("--target", CLOSED_ADDRESS), f"{CLOSED_ADDRESS} failed the reflection request (UNAVAILABLE"),
         (("--target", "there"), "connection.target: 'there' is not HOST:PORT"),
@@ -121,15 +127,19 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
         assert done.exit_code != 0
         assert text in done.stderr
         assert "s3cret" not in done.output
+
     listed = await run("list")
     assert listed.exit_code == 0
     assert listed.stderr == "no participants\n"
+
     file = tmp_path / "acme.binpb"
     file.write_bytes(files_of(charges_pb2.DESCRIPTOR).SerializeToString())
     added = await run("add", "acme", "--target", f"dns:///{CLOSED_ADDRESS}", "--tls", "--descriptors", str(file))
+
     assert added.exit_code == 0
     assert added.stdout.splitlines()[1:] == ["  acme.v1.ChargeService"]
     assert "static, over TLS" in (await run("list")).stdout
+
     by_proto = await run("add", "tills", "--target", "a:1", "--proto", str(proto), "-I", str(tmp_path))
     assert by_proto.exit_code == 0
     assert by_proto.stdout == "participant tills at a:1 serves:\n  plain.Tills\n"

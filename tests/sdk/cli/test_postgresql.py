@@ -71,6 +71,7 @@ def test_migrate_then_serve(postgres_database: str, runner: CliRunner, tmp_path:
         assert done.stderr == ""
         assert done.stdout.startswith("the ledger postgresql://127.0.0.1:")
         assert PASSWORD not in done.stdout
+
     for count in (1, 2):
         log = tmp_path / f"{count}.log"
         with serving(url, log, AMENDS_NODE_NAME=LONGEST_NAME) as (process, address):
@@ -79,6 +80,7 @@ def test_migrate_then_serve(postgres_database: str, runner: CliRunner, tmp_path:
             process.send_signal(signal.SIGTERM)
             assert process.wait(timeout=30) == 0
         assert PASSWORD not in log.read_text()
+
     assert [fenced for _, fenced in nodes(postgres_database)] == [True, True]
 
 
@@ -124,16 +126,20 @@ def test_coordinator_survives_a_database_restart(
     with serving(with_password(postgres_ledger), log) as (process, address):
         (first,) = nodes(postgres_ledger)
         postgres.kill()
+
         try:
             code, complaint = listed(runner, address)
             assert code == 1, complaint
             assert "UNAVAILABLE" in complaint or "can't be reached" in complaint, complaint
         finally:
             postgres.start()
+
         eventually_blocking(lambda: listed(runner, address)[0] == 0, what="it answers again", bound_s=30)
         assert process.poll() is None
         assert nodes(postgres_ledger) == [first]
+
         process.send_signal(signal.SIGTERM)
         assert process.wait(timeout=30) == 0
+
     assert PASSWORD not in log.read_text()
     assert "Traceback" not in log.read_text()

@@ -51,9 +51,11 @@ def test_start_converts_json_to_the_input_type(api: SagaApi, runner: CliRunner) 
         ],
         env={"AMENDS_COORDINATOR": api.address},
     )
+
     assert done.exit_code == 0
     assert done.stdout == "saga order-7 started: RUNNING\n"
     assert done.stderr == ""
+
     (request,) = api.started
     sent = PlaceOrder()
     assert request.input.Unpack(sent)
@@ -99,6 +101,7 @@ def test_start_and_wait(api: SagaApi, runner: CliRunner, saga: Saga, exit_code: 
         app,
         ["saga", "start", "order", "--id", saga.saga_id, "--input", ORDER, "--wait", "--coordinator", api.address],
     )
+
     assert done.exit_code == exit_code, done.stderr
     assert api.waits_before_end == 0
     assert "── authorize" in done.stdout
@@ -196,13 +199,16 @@ def test_field_violations_are_listed(api: SagaApi, runner: CliRunner) -> None:
     api.refusals["StartSaga"] = lambda context: refuse(
         context, grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST", "2 fields are malformed", fields
     )
+
     done = runner.invoke(app, ["saga", "start", "order", "--input", "{}", "--coordinator", api.address])
+
     assert done.exit_code == 1
     assert done.stderr == (
         f"the coordinator at {api.address} refused: 2 fields are malformed (INVALID_REQUEST)\n"
         "  saga_id: has a space\n"
         "  labels: too many\n"
     )
+
     api.refusals["StartSaga"] = lambda context: refuse(
         context, grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST", "saga_id: has a space", {"saga_id": "has a space"}
     )
@@ -326,8 +332,10 @@ def test_json_output_is_stable_and_escaped(api: SagaApi, runner: CliRunner, enco
     command = ["saga", "get", saga.saga_id, "--json", "--coordinator", api.address]
     first = runner.invoke(app, command)
     again = runner.invoke(app, command)
+
     assert first.stdout == again.stdout
     assert first.stderr == ""
+
     shown = json.loads(first.stdout)
     assert shown["input"]["customerId"] == text
     assert list(shown["labels"]) == ["channel", "region"]

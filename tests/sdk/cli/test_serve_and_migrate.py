@@ -47,12 +47,15 @@ def test_serve_stops_on_signal(tmp_path: Path, runner: CliRunner, stop: signal.S
         listed = runner.invoke(app, ["saga", "list", "--coordinator", address])
         assert listed.exit_code == 0
         assert listed.stderr == "no sagas\n"
+
         unknown = runner.invoke(app, ["saga", "get", "nope", "--coordinator", address])
         assert unknown.exit_code == 1
         assert "(SAGA_NOT_FOUND)\n" in unknown.stderr
+
         undefined = runner.invoke(app, ["saga", "start", "nope", "--input", "{}", "--coordinator", address])
         assert undefined.exit_code == 1
         assert "(DEFINITION_NOT_FOUND)\n" in undefined.stderr
+
         process.send_signal(stop)
         assert process.wait(timeout=30) == 0
 

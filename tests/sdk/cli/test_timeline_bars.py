@@ -111,6 +111,7 @@ def test_direction_and_outcome_have_colours() -> None:
 
 def test_hundreds_of_attempts_take_few_lines() -> None:
     shown = drawn(long_saga(), now_ms=7 * 3_600_000 + 3_000)
+
     assert [re.split(r" {2,}", line.plain)[0].rpartition(" ")[2] for line in shown.lanes] == [
         "#1",
         "#1",

@@ -18,6 +18,7 @@ def test_a_pipe_gets_a_line_for_each_change(api: SagaApi, runner: CliRunner) -> 
     end = committed_saga()
     api.changes[end.saga_id] = changes(end)
     done = runner.invoke(app, ["saga", "watch", end.saga_id, "--coordinator", api.address])
+
     assert done.exit_code == 0
     assert done.stderr == ""
     assert done.stdout.splitlines() == [

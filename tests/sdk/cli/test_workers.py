@@ -44,13 +44,16 @@ def test_workers_share_a_port_restart_and_stop(postgres_ledger, runner):
         assert sorted(node["nodeId"][:5] for node in json.loads(listed("--json"))["nodes"]) == ["web-0", "web-1"]
         with pytest.raises(CannotListenError, match="already taken"):
             reserve_port("127.0.0.1", int(address.split(":")[1]))
+
         os.kill(worker_pids(supervisor)[0], signal.SIGTERM)
         eventually_blocking(lambda: listed("--all").count("web-") == 3, what="the worker restarts", bound_s=90)
         assert [line.split()[1] for line in listed().splitlines()] == ["STATE", "active", "active"]
         assert listed("--all").count("fenced") == 1
+
         supervisor.terminate()
         assert supervisor.stdout.read() == ""
         assert supervisor.wait() == 0
+
     assert ask(postgres_ledger, "SELECT released FROM node") == [(True,)] * 3
 
 

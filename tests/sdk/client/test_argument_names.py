@@ -204,6 +204,7 @@ async def test_misuse_is_refused_before_anything_runs(client, store):
         }.items():
             with pytest.raises(DefinitionError, match=message):
                 await misuse()
+
     with pytest.raises(DefinitionError, match="timeout= is an alias of saga_timeout="):
         client.open(timeout=SECOND, saga_timeout=SECOND)
     assert store.log == []
@@ -218,6 +219,7 @@ async def test_saga_timeout_rolls_back_and_wait_timeout_does_not(client, store):
 
     waiting = Saga("waiting", input=Item)
     waiting.wait_for("go", Item)
+
     for name in ("saga_timeout", "timeout"):
         for saga in (
             client.open(**{name: 5 * SECOND}),
@@ -225,6 +227,7 @@ async def test_saga_timeout_rolls_back_and_wait_timeout_does_not(client, store):
         ):
             await raised(saga, outstay)
             assert saga.outcome.reason == "TIMED_OUT"
+
     for name in ("wait_timeout", "timeout"):
         with pytest.raises(WaitTimeoutError):
             await client.run(waiting, Item("a"), saga_id=f"run-{name}", **{name: SECOND})

@@ -93,6 +93,7 @@ async def test_start_registers_once_and_pins_the_version(client: SagaClient, coo
     await asyncio.gather(*(client.start(trip, wanted, saga_id=f"trip-{number}") for number in range(5)))
     await client.start(whole_saga(), wanted, saga_id="trip-1", labels={"team": "travel"})
     assert coordinator.methods() == ["RegisterSagaDefinition", *["StartSaga"] * 6]
+
     registration = coordinator.received[0].request
     request = coordinator.received[-1].request
     assert isinstance(registration, api.RegisterSagaDefinitionRequest)
@@ -138,6 +139,7 @@ async def test_definition_is_registered_again_on_a_new_ledger(client: SagaClient
 async def test_start_sends_trace_context(client: SagaClient, coordinator: FakeCoordinator) -> None:
     await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     assert "traceparent" not in coordinator.received[-1].metadata
+
     context = trace.SpanContext(
         trace_id=0xAF,
         span_id=0x7,
@@ -145,8 +147,10 @@ async def test_start_sends_trace_context(client: SagaClient, coordinator: FakeCo
         trace_flags=trace.TraceFlags(1),
         trace_state=trace.TraceState([("k", "v")]),
     )
+
     with trace.use_span(trace.NonRecordingSpan(context)):
         await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
+
     metadata = coordinator.received[-1].metadata
     assert metadata["traceparent"] == f"00-{0xAF:032x}-{0x7:016x}-01"
     assert metadata["tracestate"] == "k=v"
@@ -247,11 +251,13 @@ async def test_compensation_failed_lists_open_dead_letters(client: SagaClient, c
     letters = [closed, letter, unknown_reason]
     await coordinator.end(ended(State.STATE_COMPENSATION_FAILED, failure=FAILURE, dead_letters=letters))
     end = await handle.wait()
+
     assert isinstance(end, CompensationFailed)
     assert end.dead_letters == (
         OpenDeadLetter("trip-1/book/compensation/2", "book", "COMPENSATION", "REFUSED", "not today"),
         OpenDeadLetter("x", "", "", "99", ""),
     )
+
     with pytest.raises(SagaCompensationFailed, match=r"an operator must resolve: book COMPENSATION \(REFUSED\)"):
         await handle.result()
 
@@ -267,6 +273,7 @@ async def test_wrong_output_type_is_an_error(client: SagaClient, coordinator: Fa
         (ended(State.STATE_COMMITTED), r"but is missing"),
         (torn, r"but cannot be parsed"),
     ]
+
     for saga, message in ends:
         await coordinator.end(saga)
         with pytest.raises(UnreadableAnswerError, match=message):
@@ -281,8 +288,10 @@ async def test_purged_saga_keeps_its_outcome(client: SagaClient, coordinator: Fa
         with pytest.raises(OutputPurgedError, match=r"saga 'trip-1' committed, but retention has removed") as caught:
             await observed()
         assert caught.value.end == Committed("trip-1", None, purged=True)
+
     without_output = client.handle(Saga("errand", input=PlanTrip), "trip-1")
     assert await without_output.wait() == Committed("trip-1", None, purged=True)
+
     await coordinator.end(ended(State.STATE_COMPENSATED, purged=True, failure=saga_pb2.Failure(reason="SOLD_OUT")))
     failure = SagaFailure("", "SOLD_OUT", "", "")
     assert await handle.wait() == Compensated("trip-1", "SOLD_OUT", failure, unproven=False, purged=True)
@@ -295,10 +304,12 @@ async def test_wait_survives_a_restart(coordinator: FakeCoordinator) -> None:
         handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
         waiting = asyncio.create_task(handle.wait())
         await coordinator.waiting.wait()
+
     async with SagaClient(address, unavailable_timeout=timedelta(milliseconds=300)) as other:
         with pytest.raises(CoordinatorUnavailableError):
             await other.get("trip-1")
     assert not waiting.done()
+
     await coordinator.end(committed(TripPlanned(ticket_id="t")))
     async with serving(coordinator, port=int(address.rpartition(":")[2])):
         assert await asyncio.wait_for(waiting, SOON.total_seconds()) == Committed("trip-1", TripPlanned(ticket_id="t"))
@@ -311,13 +322,16 @@ async def test_wait_timeout(client: SagaClient, coordinator: FakeCoordinator, de
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     with pytest.raises(WaitTimeoutError, match=r"saga 'trip-1' is still running after 0:00:00.100000; wait again"):
         await handle.wait(timedelta(milliseconds=100))
+
     received, asked_why = (each.request for each in coordinator.received[-2:])
     assert isinstance(asked_why, api.GetSagaRequest)
     assert isinstance(received, api.WaitSagaRequest)
     assert received.wait_timeout.ToTimedelta() <= timedelta(milliseconds=100)
+
     async with SagaClient(dead_address) as unreachable:
         with pytest.raises(WaitTimeoutError, match=r"the state of saga 'trip-1' is unknown after") as caught:
             await unreachable.handle(whole_saga(), "trip-1").wait(timedelta(milliseconds=300))
+
     assert isinstance(caught.value.__cause__, CoordinatorUnavailableError)
     with pytest.raises(DefinitionError, match=r"timeout .* timedelta"):
         await handle.wait(cast("Any", 5))
@@ -398,6 +412,7 @@ async def test_reasons_map_to_exception_types(client: SagaClient, coordinator: F
         (Refusal(code.INTERNAL, details=[error_info("OF_THE_FUTURE")]), CoordinatorError, ""),
         (Refusal(code.ABORTED, "broken", details=[error_info("X", domain="else.example")]), CoordinatorError, ""),
     ]
+
     for refusal, kind, next_step in refusals:
         coordinator.refusals.append(refusal)
         with pytest.raises(CoordinatorError) as caught:
@@ -412,10 +427,12 @@ async def test_handled_error_leaves_no_reference_cycle(client: SagaClient, coord
     """Guards L2."""
     gc.collect()
     gc.disable()
+
     try:
         coordinator.refusals.append(Refusal(grpc.StatusCode.ABORTED))
         with pytest.raises(CoordinatorError) as caught:
             await client.get("trip-1")
+
         refused = weakref.ref(caught.value)
         del caught
         assert refused() is None
@@ -430,13 +447,16 @@ async def test_error_lists_each_field_once(client: SagaClient, coordinator: Fake
     details = [error_info("INVALID_REQUEST"), bad]
     coordinator.refusals.append(Refusal(grpc.StatusCode.INVALID_ARGUMENT, "saga_id: has a space", details))
     coordinator.refusals.append(Refusal(grpc.StatusCode.ABORTED, "broken"))
+
     with pytest.raises(InvalidRequestError) as start_service:
         await client.get("trip-1")
+
     assert str(start_service.value).splitlines() == [
         "getting saga 'trip-1': saga_id: has a space [INVALID_REQUEST]",
         "  labels: are too many",
         "Correct the named fields.",
     ]
+
     with pytest.raises(CoordinatorError, match=r"^getting saga 'trip-1': .* failed with ABORTED: broken \[UNKNOWN\]$"):
         await client.get("trip-1")
 
@@ -475,14 +495,18 @@ async def test_close_ends_pending_waits(coordinator: FakeCoordinator, dead_addre
         await coordinator.waiting.wait()
         cancelled.cancel()
         await client.close()
+
         with pytest.raises(ClientClosedError, match=r"waiting for saga 'trip-1': the client was closed"):
             await waiting
+
         with pytest.raises(asyncio.CancelledError):
             await cancelled
+
     async with SagaClient(dead_address) as unreachable:
         pausing = asyncio.create_task(unreachable.handle(whole_saga(), "trip-1").wait())
         with pytest.raises(WaitTimeoutError):
             await unreachable.handle(whole_saga(), "trip-1").wait(timedelta(milliseconds=100))
+
     with pytest.raises(ClientClosedError):
         await pausing
 
@@ -512,6 +536,7 @@ async def test_every_method_accepts_a_uuid(client, coordinator):
         await anext(watch),
     ]
     await watch.aclose()
+
     assert {each.saga_id for each in results} == {str(saga_id)}
 
 
@@ -529,6 +554,7 @@ async def test_invalid_arguments_are_named(client, coordinator):
     ]:
         with pytest.raises(AmendsError, match=message):
             await call
+
     assert coordinator.received == []
 
 

@@ -96,6 +96,7 @@ async def test_calls_and_watches_move_to_a_healthy_node(form, how):
         await spare.end(Saga(saga_id="trip", state=Saga.STATE_COMMITTED, write_count=2))
         await used.fail(how)
         await asyncio.gather(*(client.start(whole_saga(), PlanTrip(), saga_id=f"s{n}") for n in range(5)))
+
         assert len(spare.sagas) == 6
         assert (await anext(watch)).state == Saga.STATE_COMMITTED
 
@@ -128,6 +129,7 @@ async def test_client_leaves_a_frozen_node_at_which_no_deadline_expires(in_order
             await client.handle("travel", "trip").wait()
         elif request_kind == "watch":
             assert [saga async for saga in client.watch("trip")]
+
         while not healthy.received:
             with suppress(TimeoutError):  # as under the outbox relay's `publish_timeout`
                 await asyncio.wait_for(client.get("trip"), 0.5)
@@ -197,6 +199,7 @@ async def test_cli_repeats_only_idempotent_requests_after_a_lost_response(in_ord
     async with Node() as lossy, Node() as healthy:
         lossy.refusals.extend([Refusal(grpc.StatusCode.UNAVAILABLE, "the connection was reset")] * 2)
         send = partial(asyncio.to_thread, connection.call, f"{lossy.address},{healthy.address}")
+
         await send(lambda api: api.sagas.AbortSaga, AbortSagaRequest(saga_id="trip"))
 
         def terminate(api):
@@ -206,6 +209,7 @@ async def test_cli_repeats_only_idempotent_requests_after_a_lost_response(in_ord
 
         with pytest.raises(CommandError, match="may have taken effect"):
             await send(terminate, TerminateSagaRequest(saga_id="trip"))
+
         assert healthy.methods() == ["AbortSaga"]
 
 
@@ -243,6 +247,7 @@ async def test_participant_repeats_its_code_check_at_another_node(in_order):
     healthy = Checking()
     failing.next_refusal = (grpc.StatusCode.UNAVAILABLE, "stopping", "STOPPING")
     healthy.next_refusal = None
+
     async with serving_registry(failing) as first, serving_registry(healthy) as second:
         server = ParticipantServer("bank", coordinator=f"127.0.0.1:{first},127.0.0.1:{second}", stop_grace_s=0)
         server.add(bank)
@@ -255,14 +260,17 @@ async def test_participant_registers_at_another_node(in_order):
     dying = Registry(lease=timedelta(hours=1))
     healthy = Registry()
     draining.refusal = (grpc.StatusCode.UNAVAILABLE, "stopping", "STOPPING")
+
     async with serving_registry(draining) as first, AsyncExitStack() as stack, serving_registry(healthy) as third:
         second = await stack.enter_async_context(serving_registry(dying))
         target = ",".join(f"127.0.0.1:{port}" for port in (first, second, third))
         services = ["typed.v1.TravelService"]
+
         async with Announcer("travel", coordinator=target, address=CLOSED_ADDRESS, services=services) as announcer:
             await announcer.announced()
             await stack.aclose()
             await eventually(lambda: not healthy.registered.empty(), what="the third node has the registration")
+
         assert (await healthy.next_deregistered()).name == "travel"
 
 

@@ -57,6 +57,7 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         without_parent=True,
     )
     assert [saga async for saga in listed] == []
+
     sent = MessageToDict(coordinator.received[0].request)
     assert sent == {
         "states": ["STATE_RUNNING"],
@@ -80,6 +81,7 @@ async def test_every_filter_is_sent(client: SagaClient, coordinator: FakeCoordin
         "parentSagaId": str(UUID(int=7)),
         "withoutParent": True,
     }
+
     for wrong in (noon.replace(tzinfo=None), cast("Any", 5)):
         with pytest.raises(DefinitionError, match=r"until is .*: pass a datetime with its time zone"):
             await anext(client.list(until=wrong))

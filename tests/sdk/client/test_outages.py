@@ -128,9 +128,11 @@ async def test_ok_without_a_response_is_retried(coordinator, is_sync):
             stack.push_async_callback(call, client.close)
         else:
             client = await stack.enter_async_context(SagaClient(address))
+
         await call(client.start, SAGA, ScenarioInput(), saga_id="s")
         await call(client.abort, "s")
         assert (await call(client.get, "s")).abort_requested
+
     assert dropped == ["RegisterSagaDefinition", "StartSaga", "AbortSaga", "GetSaga"]
     assert coordinator.methods() == [name for name in dropped for _ in range(2)]
 

@@ -95,15 +95,19 @@ def ids_of(frames: list[pb.OpenStartsRequest]) -> list[list[str]]:
 async def test_frames_respect_count_and_size_limits(coordinator: HoldingCoordinator, monkeypatch) -> None:
     monkeypatch.setattr(transport, "WINDOW_SIZE", 1_000)
     start_service = FakeStartService(coordinator)
+
     async with batching_client(coordinator, start_service) as client:
         names = [f"trip-{number}" for number in range(1, 601)]
         assert await start_all(client, *names) == names
         assert [len(frame) for frame in ids_of(start_service.frames)] == [1, 256, 256, 88]
+
         start_service.frames.clear()
         await start_all(client, "large-1", "large-2", "large-3", wanted=PlanTrip(destination="x" * 400_000))
         assert ids_of(start_service.frames) == [["large-1", "large-2"]], "the third exceeds the stream's size"
+
         start_service.frames.clear()
         await start_all(client, "larger", wanted=PlanTrip(destination="x" * 1_100_000))
+
     assert start_service.frames == []
     assert coordinator.methods().count("StartSaga") == 605
 
@@ -114,16 +118,19 @@ async def test_sequential_starts_are_unary(coordinator: HoldingCoordinator) -> N
         for number in range(3):
             await client.start(TRIP, PlanTrip(), saga_id=f"trip-{number}")
         assert start_service.opened == 0
+
         held = asyncio.create_task(start_all(client, "held-1"))
         await eventually(lambda: "held-1" in coordinator.held, what="one is under way")
         await client.start(TRIP, PlanTrip(), saga_id="trip-3")
         await eventually(lambda: start_service.open_now == 1, what="the stream is open")
         assert start_service.frames == []
+
         async with asyncio.timeout(10):
             while not start_service.started:
                 await client.start(TRIP, PlanTrip(), saga_id="trip-4")
         coordinator.gate.set()
         assert await held == ["held-1"]
+
     assert start_service.opened == 1
 
 
@@ -135,6 +142,7 @@ async def test_unsupported_batching_is_disabled_permanently(
     version = cast("pb.FrameVersion.ValueType", 2) if kind == "other frames" else pb.FRAME_VERSION_1
     start_service = FakeStartService(coordinator, frame_version=version, implemented=kind != "unknown")
     options = [("grpc.max_receive_message_length", 100_000)] if kind == "narrow channel" else []
+
     async with (
         serving(coordinator, start_service=start_service) as address,
         SagaClient(address, options=options) as client,
@@ -143,6 +151,7 @@ async def test_unsupported_batching_is_disabled_permanently(
             names = [f"trip-{turn}-{number}" for number in range(5)]
             assert await start_all(client, *names) == names
         await eventually(lambda: start_service.open_now == 0, what="the client has left")
+
     assert start_service.opened == (0 if kind == "narrow channel" else 1)
     assert start_service.frames == []
 
@@ -156,17 +165,21 @@ async def test_each_start_has_its_own_deadline_and_cancellation(coordinator: Hol
             late = asyncio.create_task(start_all(client, "held-1"))
             await eventually(lambda: len(start_service.started) == 3, what="the second has arrived")
         assert await start_all(client, "trip-1", "trip-2") == ["trip-1", "trip-2"]
+
         cancelled.cancel()
         with pytest.raises(asyncio.CancelledError):
             await cancelled
+
         with pytest.raises(CoordinatorUnavailableError, match=r"did not answer in time \[NO_ANSWER\]") as observed:
             await late
         assert observed.value.status_code is grpc.StatusCode.DEADLINE_EXCEEDED
+
         numbers = {
             StartSagaRequest.FromString(start.request).saga_id: start.start_id for start in start_service.started
         }
         await eventually(lambda: len(start_service.cancelled) == 2, what="the coordinator heard of it")
         assert set(start_service.cancelled) == {numbers["held-1"], numbers["held-2"]}
+
         coordinator.gate.set()
         assert await start_all(client, "trip-3") == ["trip-3"]
         assert start_service.opened == 1
@@ -191,6 +204,7 @@ async def test_deadlines_expire_in_order(coordinator: HoldingCoordinator) -> Non
                 with pytest.raises(CoordinatorUnavailableError, match=f"{name}.*did not answer in time"):
                     await start_all(client, name)
             assert await later > 0.45
+
         assert not last.done()
         coordinator.gate.set()
         assert await last == ["held-0"]
@@ -201,13 +215,16 @@ async def test_cancelled_queued_start_is_not_sent(
 ) -> None:
     monkeypatch.setattr(batching, "FRAME_COUNT", 1)
     start_service = FakeStartService(coordinator)
+
     async with batching_client(coordinator, start_service) as client:
         first, second = (
             asyncio.create_task(client.start(TRIP, PlanTrip(), saga_id=f"trip-{number}")) for number in (1, 2)
         )
         asyncio.get_running_loop().call_soon(second.cancel)  # both have begun then, and a frame has room for one
+
         await asyncio.gather(first, second, return_exceptions=True)
         await start_all(client, "trip-3")
+
     assert [saga_id for frame in ids_of(start_service.frames) for saga_id in frame] == [FIRST, "trip-1", "trip-3"]
 
 
@@ -216,15 +233,18 @@ async def test_starts_of_a_lost_stream_are_retried(coordinator: HoldingCoordinat
     names = ["held-1", "held-2", "held-3"]
     lost = FakeStartService(coordinator)
     later = FakeStartService(coordinator)
+
     async with serving(coordinator, start_service=lost) as address:
         client = await BatchingClient(address).__aenter__()
         starting = asyncio.create_task(start_all(client, *names))
         await eventually(lambda: len(lost.started) == 3, what="they are under way")
+
     coordinator.gate.set()
     async with serving(coordinator, port=int(address.rpartition(":")[2]), start_service=later):
         assert await starting == names
         assert later.started == []
         await client.close()
+
     assert sorted(coordinator.sagas) == names
 
 
@@ -246,9 +266,11 @@ async def test_full_stream_falls_back_to_unary(coordinator: HoldingCoordinator) 
         held = asyncio.create_task(start_all(client, "held-1", "held-2"))
         await eventually(lambda: len(coordinator.held) == 2, what="the stream is full")
         assert await start_all(client, "trip-1") == ["trip-1"]
+
         coordinator.gate.set()
         await held
         await start_all(client, "trip-2")
+
     assert [saga_id for frame in ids_of(start_service.frames) for saga_id in frame] == [
         FIRST,
         "held-1",
@@ -280,6 +302,7 @@ async def test_stalled_stream_has_a_bounded_queue(
             await pause()
             starting.cancel()
             await asyncio.gather(starting, return_exceptions=True)
+
         assert await start_all(client, "trip-1") == ["trip-1"]
 
 
@@ -299,6 +322,7 @@ async def test_starts_avoid_a_frozen_stream(coordinator: HoldingCoordinator, mon
 async def test_nginx_cuts_no_stream_for_its_size_or_silence(coordinator: HoldingCoordinator) -> None:
     start_service = FakeStartService(coordinator)
     large = PlanTrip(destination="x" * 30_000)
+
     async with serving(coordinator, start_service=start_service) as address:
         with nginx(address, location="client_body_timeout 1500ms;") as proxy:
             async with BatchingClient(proxy.address) as client:
@@ -307,7 +331,9 @@ async def test_nginx_cuts_no_stream_for_its_size_or_silence(coordinator: Holding
                 assert client.starts.is_streaming
                 for number in range(100):
                     await start_all(client, f"trip-{number}", wanted=large)
+
             assert not re.search("too large|timed out", proxy.error_log.read_text())
+
     assert len(start_service.started) > 80
     assert start_service.opened < 8
 
@@ -325,11 +351,13 @@ async def test_idle_stream_is_closed(coordinator: HoldingCoordinator, monkeypatc
     monkeypatch.setattr(batching, "IDLE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(starts, "REOPEN_DELAY_S", 0.0)
     start_service = FakeStartService(coordinator)
+
     async with batching_client(coordinator, start_service) as client:
         held = asyncio.create_task(start_all(client, "held-1"))
         await eventually(lambda: "held-1" in coordinator.held, what="one waits")
         coordinator.gate.set()
         assert await held == ["held-1"]
+
         await eventually(lambda: start_service.open_now == 0, what="the idle stream has ended")
         async with asyncio.timeout(10):
             while start_service.opened < 2:
@@ -359,11 +387,14 @@ async def test_each_start_has_its_own_trace_and_error(coordinator: HoldingCoordi
         coordinator.refusals.append(
             Refusal(grpc.StatusCode.ALREADY_EXISTS, "exists already", details=[error_info("SAGA_ID_IN_USE")])
         )
+
         observed = await asyncio.gather(*(traced(number) for number in (1, 2, 3)), return_exceptions=True)
+
         assert ids_of(start_service.frames)[1:] == [["trip-1", "trip-2", "trip-3"]]
         assert [start.traceparent[3:35] for start in start_service.frames[1].starts] == [
             f"{number:032x}" for number in (1, 2, 3)
         ]
+
     assert observed[1:] == [None, None]
     error = observed[0]
     assert isinstance(error, SagaIdInUseError)

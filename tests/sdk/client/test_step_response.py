@@ -58,8 +58,10 @@ async def test_response_arrives_while_the_saga_runs_and_after_it_commits(client,
     assert await handle.step_response(nothing) is None
     assert asyncio.get_running_loop().time() - started < 5
     assert (await handle.get()).state == SagaMessage.STATE_RUNNING
+
     with pytest.raises(WaitTimeoutError):
         await handle.step_response(last, timeout=90 * SECOND)
+
     waiting = asyncio.create_task(handle.step_response(approval))
     await handle.signal(approval, Item("b"))
     assert await waiting == Item("b")

@@ -175,9 +175,11 @@ async def test_only_an_idle_extra_connection_closes(monkeypatch):
         await watches[2].aclose()
         await eventually(lambda: closed, what="a connection closes")
         await node.end(COMMITTED)
+
         assert (await anext(watches[1])).state == Saga.STATE_COMMITTED
         assert channels[0] not in closed
         assert closed[0] is channels[2]
+
     assert len(node.received) == 3
 
 

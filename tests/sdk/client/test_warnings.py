@@ -48,11 +48,13 @@ async def test_blocked_saga_warns_once_per_error(observed: pytest.LogCaptureFixt
         pass
     with tracker.waiting_for("s"):
         await eventually(lambda: len(checks) > 6, what="it looks now and then")
+
     assert [record.message.partition(":")[2].partition(" (")[0] for record in observed.records] == [
         " nobody serves it",
         " the handler returned None",
     ]
     assert "`amends saga get s`" in observed.text
+
     seen = len(checks)
     await asyncio.sleep(0)
     assert len(checks) == seen
@@ -82,11 +84,13 @@ async def test_outage_warns_once(observed: pytest.LogCaptureFixture) -> None:
     waited = asyncio.Event()
     for _ in range(3):
         tracker.unavailable(SILENT)
+
     with tracker.waiting_for("s"):
         asyncio.get_running_loop().call_later(0.05, waited.set)
         await waited.wait()
     tracker.available()
     tracker.unavailable(SILENT)
+
     assert [record.message for record in observed.records] == ["starting saga 's'; trying again"] * 2
 
 

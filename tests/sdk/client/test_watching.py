@@ -55,6 +55,7 @@ async def test_watch_resumes_after_a_restart(coordinator: FakeCoordinator) -> No
             client = await stack.enter_async_context(SagaClient(address, unavailable_timeout=timedelta(seconds=30)))
             watch = client.watch("trip-1")
             assert (await anext(watch)).write_count == 1
+
         coming = asyncio.ensure_future(anext(watch))
         await coordinator.end(written(4))
         coordinator.refusals.append(Refusal(grpc.StatusCode.UNAVAILABLE, details=[error_info("STOPPING")]))
@@ -63,6 +64,7 @@ async def test_watch_resumes_after_a_restart(coordinator: FakeCoordinator) -> No
             assert (await coming).write_count == 4
             await coordinator.end(written(5, State.STATE_COMMITTED))
             assert [saga.write_count async for saga in watch] == [5]
+
     assert known(coordinator) == [0] * 4
 
 
@@ -102,6 +104,7 @@ async def test_leaving_a_watch_cancels_the_stream(client: SagaClient, coordinato
     async with aclosing(client.watch("trip-1")) as watch:
         await anext(watch)
         assert coordinator.watching == 1
+
     await eventually(lambda: coordinator.watching == 0, what="it is gone with the loop")
     task = asyncio.ensure_future(_watch_on(client))
     await eventually(lambda: coordinator.watching == 1, what="another one watches")
@@ -110,8 +113,10 @@ async def test_leaving_a_watch_cancels_the_stream(client: SagaClient, coordinato
     other = asyncio.ensure_future(_watch_on(client))
     await eventually(lambda: coordinator.watching == 1, what="a third one watches")
     await client.close()
+
     with pytest.raises(ClientClosedError):
         await other
+
     with pytest.raises(ClientClosedError):
         client.watch("trip-1")
 

@@ -37,15 +37,19 @@ async def test_operator_finds_a_failed_saga_and_retries_it(page, site):
     await sign_in(page, site, "operator", "/sagas")
     await follow(page, "Compensation failed")
     await expect(page.get_by_text("No sagas match")).to_be_visible()
+
     await site.fail("s1")
     await follow(page, "s1")  # the live list adds it
     await expect(page.locator(".graph [data-state=COMPENSATION_FAILED]")).to_contain_text("keep")
+
     await shows_markup_as_text(page)
     await follow(page, "Retry")
     await shows_markup_as_text(page)
     await confirm(page, "Retry call")
+
     await expect(page.locator("h1 .badge")).to_have_text("Compensated")
     await expect(page.get_by_role("row", name="RetryDeadLetter")).to_contain_text("operator")
+
     await shows_markup_as_text(page)
     assert site.vault.undone == ["s1"]
 
@@ -84,14 +88,17 @@ async def test_hold_release_and_signal(page, site):
     await follow(page, "Release")
     await confirm(page, "Release hold")
     await expect(page.get_by_text("No holds")).to_be_visible()
+
     await page.goto("/sagas/w1")
     await expect(page.get_by_text("Waiting for the signal approval")).to_be_visible()
     await expect(page.locator(".graph [data-state=SUCCEEDED]")).to_contain_text("For each × 2")
+
     await follow(page, "Signal approval")
     await page.get_by_label("Payload").fill('{"lines": 1}')
     await confirm(page, "Send signal")
     await expect(page.get_by_role("alert")).to_contain_text("expected an array")
     await expect(page.get_by_label("Payload")).to_have_value('{"lines": 1}')
+
     await page.get_by_label("Payload").fill('{"lines": ["yes"]}')
     await confirm(page, "Send signal")
     await expect(page.locator("h1 .badge")).to_have_text("Committed")
@@ -103,16 +110,21 @@ async def test_bulk_retry_can_be_stopped_and_repeated(page, site):
     await sign_in(page, site, "operator", "/dead-letters")
     await follow(page, "Retry group")
     await expect(page.locator("h1")).to_have_text("Retry 3 dead letters?")
+
     await page.get_by_label("Rate").fill("0.01")
     assert not site.vault.undone
+
     await confirm(page, "Start bulk retry")
     await expect(page.get_by_text("1 of 3")).to_be_visible()
+
     await page.get_by_role("button", name="Stop").click()
     await expect(page.locator("h1 .badge")).to_have_text("Stopped")
+
     await follow(page, "Remaining dead letters")
     await follow(page, "Retry all")
     await confirm(page, "Start bulk retry")
     await expect(page.get_by_text("2 of 2")).to_be_visible()
+
     await shows_markup_as_text(page)
     await page.goto("/sagas?state=compensated")
     await expect(page.locator("tbody tr")).to_have_count(3)

@@ -129,17 +129,21 @@ async def test_a_wide_parent_has_small_pages(family, count):
         if any(each.last_error for each in saga.intents):
             break
     summary = await shown(family, f"/sagas/{name}", f"{count - 1} items")
+
     assert nested(summary) == [f"{name}~ship.{count - 1}"]
     assert f'href="/sagas?parent={name}"' in summary
+
     calls = await shown(family, f"/sagas/{name}?show=ship&offset={count - 30}")
     assert len(nested(calls)) == saga_pages.MAX_CHILDREN
     assert f"{name}~ship.{count - 1}" in nested(calls)
     for page in (summary, calls):
         assert len(page) < 150_000
         assert "<i class=" not in page
+
     first = await shown(family, f"/sagas?parent={name}")
     following = re.search(r'id="next" class="button" href="([^"]+)"', first)[1].replace("&amp;", "&")
     both = {*listed(first), *listed(await shown(family, following))}
+
     assert len(both) == 50
     assert all(each.startswith(f"{name}~ship.") for each in both)
     assert len({saga.saga_id async for saga in family.sagas.list(parent=name)}) == count

@@ -41,8 +41,10 @@ async def test_every_page_needs_sign_in_and_every_command_an_operator(site):
         for path in (*paths(COMMANDS), RETRY):
             assert "needs the operator role" in (await submit(viewer, path, reason="x")).text
         assert (await viewer.get("/sagas/s1?reveal=1")).status_code == 403
+
         await submit(viewer, "/sign-out")
         assert (await viewer.get("/")).status_code == 303
+
     assert (await site.sagas.get("s1")).attention_required
 
 
@@ -50,15 +52,18 @@ async def test_every_page_needs_sign_in_and_every_command_an_operator(site):
 async def test_form_and_saga_page_show_an_ignored_signal(site):
     saga = amends.Saga("picky", input=Note)
     saga.wait_for("answer", Answer, until=lambda answer: answer.is_final)
+
     handle = await site.sagas.start(saga, Note([]), saga_id="picky")
     async with site.http("operator") as client:
         response = await submit(client, "/sagas/picky/signal?step=answer", reason="x", payload='{"is_final": false}')
         assert response.status_code == 400
         assert "The step ignored this signal" in response.text
         assert "ignored 1 signal that" in (await client.get("/sagas/picky")).text
+
         for _ in range(10):
             await handle.signal("answer", Answer(is_final=False))
         assert "ignored ten or more signals" in (await client.get("/sagas/picky")).text
+
     await handle.signal("answer", Answer(is_final=True))
     await handle.result()
 
@@ -83,11 +88,13 @@ async def test_forged_requests_change_nothing(site):
             assert (await submit(client, RETRY, reason="x", **forged)).status_code == 403
         assert (await submit(client, RETRY, reason=" ")).status_code == 400
         assert (await client.get(f"{RETRY}&reason=x")).status_code == 200
+
         for target in ("//other.test", "/%5Cother.test", "/%09/other.test", "https://other.test"):
             response = await submit(client, f"/sign-in?next={target}", token=site.tokens["operator"])
             assert response.headers["location"] == "/"
         assert "HttpOnly" in response.headers["set-cookie"]
         assert site.tokens["operator"] not in response.headers["set-cookie"]
+
     assert (await site.sagas.get("s1")).attention_required
 
 
@@ -104,8 +111,10 @@ async def test_pages_escape_markup_and_redact_payloads(site):
             assert "default-src 'none'" in response.headers["content-security-policy"]
             assert "<i " not in response.text
             assert CARD not in response.text
+
         assert MARKUP in html.unescape((await client.get("/sagas/c1")).text)
         assert "failing · keep · vault" in (await client.get("/")).text
+
         revealed = (await client.get("/sagas/s1?reveal=1")).text
         assert CARD in revealed
         assert f'href="https://traces.test/{span.get_span_context().trace_id:032x}"' in revealed
@@ -146,17 +155,21 @@ async def test_abort_resolve_and_bulk_resolve(site):
     await site.fail("s1", "s2")
     handle = await site.sagas.start(waiting, Note([]), saga_id="w1")
     finding = {"reason": "checked", "resolution": "undone-by-hand"}
+
     async with site.http("operator") as client:
         await submit(client, "/sagas/w1/abort", reason="cancelled")
         assert isinstance(await handle.wait(), Compensated)
         assert (await submit(client, f"/sagas/s1/resolve{LETTER}", **finding)).status_code == 303
         assert "has changed" in (await submit(client, "/dead-letters/resolve", rate=9, total=2, **finding)).text
         assert "positive" in (await submit(client, "/dead-letters/resolve", rate="nan", total=1, **finding)).text
+
         job = (await submit(client, "/dead-letters/resolve", rate=9, total=1, **finding)).headers["location"]
         while "Running" in (await client.get(job)).text:
             await pause()
+
     for saga_id in ("s1", "s2"):
         saga = await site.sagas.get(saga_id)
         assert saga.state == Saga.STATE_COMPENSATED
         assert saga.intents[-1].resolved_by == "operator"
+
     assert not site.vault.undone

@@ -158,6 +158,7 @@ async def test_every_page_fits_the_window_and_stays_small(window, large):
         "bulk": "/dead-letters/retry",
         "definition": f"/definitions/{LONG_NAME}",
     }
+
     problems = {}
     for name, path in pages.items():
         assert (await window.goto(path)).status == 200, name
@@ -167,6 +168,7 @@ async def test_every_page_fits_the_window_and_stays_small(window, large):
         overflowing = await window.evaluate(OVERFLOWING)
         if overflowing or count > (2_000 if name == "all" else 700):
             problems[name] = count, overflowing
+
     assert not problems
 
 
@@ -178,16 +180,19 @@ async def test_folds_add_up_to_the_ledger_and_expand(window, large):
         shown = await window.locator("details[id^=call-]").count()
         folded = sum(int(text.split()[0].replace(",", "")) for text in folds)
         assert shown + folded == len((await stored(large, saga_id)).intents)
+
     await expect(window.locator(".graph [data-state=REJECTED]")).to_contain_text("Step 42")
     await window.get_by_role("link", name="59 steps").click()
     await window.get_by_role("link", name="Next calls").click()
     await expect(window.get_by_text("51 to 59 of 59")).to_be_visible()
     await expect(window.locator(".lane")).to_have_count(9)
+
     await window.goto("/sagas/retries")
     saga = await stored(large, "retries")
     lane = window.locator(".lane", has_text="#3-37")
     since_us = micros(saga.intents[1].attempts[1].end_time) - micros(saga.create_time)
     await expect(lane.locator("td").nth(2)).to_have_text(f"+{duration(since_us)}")
+
     await window.get_by_role("link", name="#3-37").click()
     await expect(window.locator(".lane")).to_have_count(26)  # the ledger keeps 25 attempts, and counts the rest
 
@@ -197,6 +202,7 @@ async def test_cli_summarizes_and_expands(large):
     assert len(wide.splitlines()) < 15
     assert re.search(r"line\.\* +action +SUCCEEDED +1,000 items", wide)
     assert len((await cli(large, "saga", "watch", "wide")).splitlines()) < 6
+
     broken = await cli(large, "saga", "get", "broken")
     saga = await stored(large, "broken")
     parked = sum(each.state == Intent.STATE_PARKED for each in saga.intents)
@@ -206,6 +212,7 @@ async def test_cli_summarizes_and_expands(large):
     assert f"{parked - 3} more open dead letters  REFUSED" in broken
     assert "line.77 " not in broken
     assert "line.77 " in await cli(large, "saga", "get", "broken", "--step", "line.77")
+
     everything = await cli(large, "saga", "get", "broken", "--all")
     assert len(re.findall(r"── line\S* +(?:action|compensation) ", everything)) == len(saga.intents)
     assert "... 35 more: 35 UNKNOWN" in await cli(large, "saga", "get", "retries")

@@ -83,11 +83,13 @@ def test_options_are_explained_and_validated():
     explained = explain(resolve(definition)).steps[0]
     assert explained.flow == ("rejected if response.declined is true; then the saga rolls back",)
     assert explained.when_unknown[0].endswith("or until attempt 3")
+
     step = definition.steps[0]
     step.action.rejected_if.response = step.compensation.rejected_if.response = "error"
     step.action.retry.maximum_attempts = -1
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(definition)
+
     assert {fault.path.removeprefix("steps[0].") for fault in caught.value.faults} == {
         "action.rejected_if",
         "compensation.rejected_if",

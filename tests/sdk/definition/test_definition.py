@@ -35,6 +35,7 @@ pytestmark = pytest.mark.unit
 
 def test_definition_contains_every_step_and_binding() -> None:
     definition = whole_saga().definition()
+
     assert definition.name == "trip"
     assert definition.input_type == "typed.v1.PlanTrip"
     assert definition.output_type == "typed.v1.TripPlanned"
@@ -71,7 +72,9 @@ def test_options_of_steps_and_sagas_are_in_the_definition() -> None:
         CancelBooking(), by_key=True, timeout=timedelta(seconds=3), retry=Retry(total_timeout=timedelta(1))
     )
     book.looked_up_by(FindBooking(action_key=saga.action_key), timeout=timedelta(seconds=4))
+
     definition = saga.definition()
+
     step = definition.steps[0]
     assert definition.timeout == Duration(seconds=300)
     assert definition.compensation_failure_policy == pb.COMPENSATION_FAILURE_POLICY_HALT
@@ -115,7 +118,9 @@ def test_unknown_outcome_options_are_in_the_definition() -> None:
     saga.pivot("issue", Issue(booking_id=book.response.booking_id), at_most_once=True)
     saga.on_compensated("told", Mail(template=saga.failure.reason))
     saga.on_compensated("beside", Mail(template=saga.failure.step), after=())
+
     definition = saga.definition()
+
     step, beside, issue = definition.steps
     assert [codes.StatusCode.Name(code)[12:] for code in step.action.added_rejected_codes] == ["ABORTED", "DATA_LOSS"]
     assert list(step.action.removed_rejected_codes) == [codes.STATUS_CODE_NOT_FOUND]
@@ -137,6 +142,7 @@ def test_unknown_outcome_options_are_in_the_definition() -> None:
     assert list(issue.after) == ["book", "quiet"]
     assert issue.at_most_once
     assert [(each.name, each.after_none) for each in definition.on_compensated] == [("told", False), ("beside", True)]
+
     resolved = resolve(definition)
     assert [each.kind for each in resolved.on_compensated] == [pb.STEP_KIND_RETRIABLE] * 2
     assert resolved.steps[2].after == ["book", "quiet"]

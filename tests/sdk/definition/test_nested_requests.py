@@ -62,6 +62,7 @@ def test_references_mix_with_literals(money):
             notes={key: given.destination, "unset": given.email},
         )
     )
+
     assert first_request(definition, {"seats": 2, "destination": "Oslo"}) == {
         "limit": {"currencyCode": "EUR", "units": "2"},
         "tags": ["x", "Oslo", "y"],

@@ -105,7 +105,9 @@ def test_default_and_explicit_dependencies() -> None:
     issue = trip.pivot("issue", Issue(booking_id="b"))
     mail = trip.retriable("mail", Mail(), after=[issue])
     again = trip.retriable("again", Mail(), after=[issue])
+
     last = trip.read_only("last", Quote(), after=(again, mail))
+
     waits = [step.after for step in (quote, book, charge, alone, issue, mail, again, last)]
     assert waits == [(), (quote,), (quote,), (), (book, charge, alone), (issue,), (issue,), (mail, again)]
     assert trip.steps == (quote, book, charge, alone, issue, mail, again, last)
@@ -121,11 +123,13 @@ def test_invalid_after_is_rejected() -> None:
         r"after contains <compensatable step 'book' of .*, which belongs to another saga",
         lambda: add("m", Charge(), after=[stranger]),
     )
+
     for after in (book, "book", ["book"], [None]):
         refused(
             r"step 'm': invalid after=.*: pass a sequence of steps, for example after=\(book,\)",
             partial(add, "m", Charge(), after=after),
         )
+
     refused(
         r"step 'm' can't wait for <retriable step 'told' .* only one is an on_compensated",
         lambda: add("m", Charge(), after=[told]),
@@ -151,6 +155,7 @@ def test_rejectable_steps_precede_the_point_of_no_return() -> None:
     late = trip.read_only("late", Quote(), after=[mail])
     beside = trip.retriable("beside", Mail(), after=[book, trip.steps[1]])
     assert late not in beside.after
+
     other = new_saga()
     other.step("book", Book())
     issue = other.pivot("issue", Issue())
@@ -161,6 +166,7 @@ def test_rejectable_steps_precede_the_point_of_no_return() -> None:
         r"step 'late' can be rejected, .* in parallel with 'issue'",
         lambda: other.read_only("late", Quote(), after=()),
     )
+
     assert other.retriable("mail", Mail(), after=[other.read_only("check", Quote(), after=[issue])]).after != (issue,)
 
 
@@ -183,8 +189,10 @@ def test_on_compensated_steps_depend_only_on_each_other() -> None:
     first = trip.on_compensated("first", Mail(email=book.request.email, template=trip.failure.message))
     second = trip.on_compensated("second", Mail(template=first.request.template))
     beside = trip.on_compensated("beside", Mail(), after=())
+
     assert [each.after for each in trip.steps_once_compensated] == [(), (first,), ()]
     assert trip.steps == (book,)
+
     refused(r"already has a step 'first'", lambda: trip.step("first", Book()))
     refused(r"'second' may not have run", lambda: trip.step("x", Charge(reference=second.request.template)))
     refused(
@@ -221,6 +229,7 @@ def test_failure_is_readable_only_during_rollback() -> None:
         ),
     ):
         refused(reason, mistake)
+
     assert "name its step, reason" in repr(trip.failure)
     book.compensated_by(CancelBooking(booking_id=book.response.booking_id, reason=trip.failure.message))
 
@@ -264,6 +273,7 @@ def test_only_compensatable_steps_have_a_compensation() -> None:
     refused(r"step 'quote' is read-only .* nothing to undo", lambda: quote.compensated_by(cancel))
     refused(r"step 'issue' is the pivot: once it succeeded", lambda: issue.compensated_by(cancel))
     refused(r"step 'mail' is retriable: it follows", lambda: mail.compensated_by(cancel))
+
     assert book.compensated_by(cancel) is book
     refused(r"already compensated by typed.v1.TravelService/CancelBooking", lambda: book.compensated_by(Refund()))
 
@@ -334,6 +344,7 @@ def test_incomplete_saga_lists_everything_missing() -> None:
         r"'charge' has a settle_delay and no lookup; .*; step 'charge' has already_done codes and no",
         unsettled.definition,
     )
+
     assert repr(trip) == "<saga 'trip': book, charge, mail>"
     assert repr(trip.steps[1]) == "<compensatable step 'charge' of saga 'trip'>"
 
@@ -362,6 +373,7 @@ def test_invalid_participant_is_rejected() -> None:
     ]
     for participant, why in given:
         refused(why, partial(trip.read_only, "a", Quote(), participant=cast("Any", participant)))
+
     assert [step.name for step in trip.steps] == ["quote"]
 
 

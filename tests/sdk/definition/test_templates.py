@@ -33,6 +33,7 @@ def test_references_become_bindings() -> None:
         limit=quote.response.price,
         email=saga.input.passenger.email,
     )
+
     assert bindings(call) == [
         Binding(target="destination", step_request=StepField(step="quote", path="destination")),
         Binding(target="tags", input="tags"),
@@ -75,7 +76,9 @@ def test_literals_of_every_kind_are_packed() -> None:
         letter=b"\x00\xff",
         telephone="1",
     )
+
     packed = BookRequest()
+
     assert template(call).literals.Unpack(packed)
     assert packed == BookRequest(
         seats=2,
@@ -95,6 +98,7 @@ def test_literals_of_every_kind_are_packed() -> None:
 def test_explicit_empty_value_becomes_default_value() -> None:
     packed = CancelBookingRequest()
     call = CancelBooking(booking_id="b", reason="")
+
     assert bindings(call) == [Binding(target="reason", default_value=DefaultValue())]
     assert template(call).literals.Unpack(packed)
     assert packed == CancelBookingRequest(booking_id="b")

@@ -291,6 +291,7 @@ async def test_write_to_another_database_is_refused(sqlite_url, tmp_path, statem
                     return write(alias)
 
             assert (await call_with(database, handler)).code is code
+
         assert [n for (n,) in outside.execute("SELECT n FROM log")] == [1] * unguarded + [2] * (code is OK)
 
 
@@ -304,10 +305,12 @@ async def test_locked_sqlite_database_runs_nothing(sqlite_url, mode):
         with closing(sqlite3.connect(database.outside.url.database, isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
             assert "another writer holds the database" in (await participant.do(STEP)).text
+
             other.execute("ROLLBACK")
             other.execute("BEGIN")
             other.execute("SELECT * FROM effect").fetchall()
             assert (await participant.do(STEP)).code is UNKNOWN  # The reader blocks the commit.
+
         assert (await participant.do(STEP)).code == OK
         assert database.effects() == ["s-1"]
 
@@ -356,6 +359,7 @@ async def test_sqlalchemy_and_django_read_each_others_rows(url, use_tz):
                 for participant in (django, sqlalchemy):
                     assert "too old to know" in (await participant.do(old)).text
                     assert (await participant.undo(kept)).code is OK
+
         assert len(ours.effects()) == 3
 
 
@@ -406,6 +410,7 @@ async def test_handlers_recover_from_a_dropped_connection(empty_postgres, where,
 
             await call_with(database, query if where == "thread" else on_the_loop, calls=3)
             pool.submit(connections.close_all)
+
         assert codes == [OK, OK if max_age == 0 and not elsewhere else UNKNOWN, OK]
         await eventually(lambda: open_connections() == 0, what="all connections are closed")
 

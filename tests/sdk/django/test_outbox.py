@@ -78,10 +78,12 @@ async def test_migration_creates_the_tables_of_sqlalchemy(new_url, connect):
     theirs = connect(new_url("theirs"))
     for each in TABLES:
         each.create_all(theirs)
+
     async with django_database(ours) as alias:
         await manage("migrate", database=alias)
         assert "No changes detected" in await manage("makemigrations", "amends", check=True, dry_run=True)
         assert "CREATE TABLE amends_outbox " in await manage("sqlmigrate", "amends", "0001", database=alias)
+
     assert schema(connect(ours)) == schema(theirs)
     with connect(ours).connect() as connection:
         context = MigrationContext.configure(
@@ -118,13 +120,16 @@ async def test_start_that_only_a_test_case_makes_atomic_warns(tmp_path, caplog):
         with transaction.atomic(alias):
             start_saga("order", Order("a"), saga_id="atomic")
         assert "TestCase" not in caplog.text
+
         with pytest.warns(RuntimeWarning, match="would raise OutboxUseError in production") as caught:
             start_saga("order", Order("b"), saga_id="warned")
         assert caught[0].filename == __file__
+
         with warnings.catch_warnings(action="error"):
             start_saga("order", Order("c"), saga_id="logged")
         assert "TestCase" in caplog.text
         assert waiting() == ["atomic", "warned", "logged"]
+
         for each in reversed(blocks):
             case._rollback_atomics(each)
 
@@ -228,6 +233,7 @@ async def test_an_embedded_client_runs_the_starts_of_steps(new_url, tmp_path):
                 for name, end in (("rejected", Compensated), (step.name, Committed)):
                     assert isinstance(await (await client.start(saga_of(step), Order(name))).wait(), end)
             await eventually(lambda: len(seen) == 2, what="both starts are delivered")
+
         assert sorted(seen) == ["start_in_atomic", "start_in_effect"]
         assert await in_thread(waiting) == []
 
@@ -244,6 +250,7 @@ async def test_commands_report_bad_arguments(tmp_path):
         ]:
             with pytest.raises(CommandError, match=message):
                 await manage(*arguments)
+
         await manage("migrate", database=alias)
         assert await manage("amends_purge") == "Deleted 0 barrier rows.\n"
 
@@ -257,6 +264,7 @@ async def test_relay_command_delivers_until_sigterm(tmp_path):
     settings = {"INSTALLED_APPS": ["amends.django"], "DATABASES": {"default": database_settings(url)}}
     (tmp_path / "relay_settings.py").write_text("".join(f"{name} = {value!r}\n" for name, value in settings.items()))
     command = ["amends_relay", "--settings=relay_settings", f"--coordinator={amends.embedded_address(ledger)}"]
+
     async with django_database(url) as alias, amends.embedded(ledger, services=[notes]):
         await manage("migrate", database=alias)
         await in_thread(transaction.atomic(alias)(lambda: start_saga(note, Order("a"))))
@@ -264,6 +272,7 @@ async def test_relay_command_delivers_until_sigterm(tmp_path):
             await eventually(lambda: seen == ["a"], what="the saga runs", bound_s=60)
             process.terminate()
             assert await asyncio.to_thread(process.wait, 30) == 0
+
         assert await in_thread(waiting) == []
 
 

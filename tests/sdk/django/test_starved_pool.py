@@ -80,4 +80,5 @@ async def test_connection_that_waited_is_set_up_for_the_thread_of_its_step(datab
             assert (await step).code is OK
     finally:
         connection_created.disconnect(set_up)
+
     assert seen == [True, "serializable"]

@@ -60,11 +60,13 @@ async def test_commands_read_the_ledger_and_change_no_file(tmp_path, sockets, mo
         result = await cli(url, command)
         assert result.exit_code == 0, result.output
         assert result.stderr.count("read-only") == 1, result.output
+
     assert json.loads((await cli(url, "saga get waiting --json")).stdout)["input"]["card"] == "visa"
     for command in ("saga abort waiting --reason test", "saga start approve --input {}"):
         result = await cli(url, command)
         assert result.exit_code == 1
         assert "Start the application" in result.stderr
+
     assert contents(tmp_path / state) == before
     assert calls == ["reserve waiting"]
     assert files_in(sockets) == []
@@ -122,6 +124,7 @@ async def test_console_reads_the_ledger_until_the_application_is_back(url):
         page = (await http.get("/sagas/waiting")).text
         assert "approval" in page
         assert "/abort" not in page
+
         async with amends.embedded(url, services=SERVICES), asyncio.timeout(30):
             while "/abort" not in (await http.get("/sagas/waiting")).text:
                 await pause()

@@ -167,16 +167,20 @@ async def answer_to(client, answers, job, **options):
 async def test_own_sagas_use_no_socket_and_other_clients_do(url, monkeypatch):
     saga = saga_of(work, look)
     methods = []
+
     async with amends.embedded(url, services=[desk]) as client:
         await client.run(saga, Job())
         for kind in (grpc.aio.UnaryUnaryCall, grpc.aio.StreamStreamCall):
             for each in kind.__subclasses__():
                 monkeypatch.setattr(each, "__init__", recording(each.__init__, methods))
         outcomes = await asyncio.gather(*(client.run(saga, Job()) for _ in range(20)))
+
         assert {type(each) for each in outcomes} == {Committed}
         assert methods == []
+
         async with SagaClient(amends.embedded_address(url)) as other:
             assert isinstance(await other.run(saga, Job()), Committed)
+
     assert b"/amends.v1.SagaService/StartSaga" in methods
 
 
@@ -214,6 +218,7 @@ async def test_step_errors(url, path, answers):
     jobs = [Job(), Job("reject"), Job("later"), Job("crash"), Job("grow", "5000"), Job("grow", "100000")]
     async with amends.embedded(url, services=[desk], settings={"payload_limit_bytes": 4096}) as client:
         results = [await answer_to(client, answers, job) for job in jobs]
+
     assert [(each.outcome, each.status_code, each.reason, each.retry_delay_us) for each in results] == [
         ("SUCCEEDED", "OK", "", None),
         ("REJECTED", "FAILED_PRECONDITION", "SOLD_OUT", None),
@@ -222,6 +227,7 @@ async def test_step_errors(url, path, answers):
         ("UNKNOWN", "RESOURCE_EXHAUSTED", "RESPONSE_TOO_LARGE", None),
         ("UNKNOWN", "RESOURCE_EXHAUSTED", "RESPONSE_TOO_LARGE", None),
     ]
+
     crashed = r"the handler of direct.Desk/Work raised ValueError in \S+\.work \(line \d+\); see the participant's log"
     assert [each.message for each in results[1:3]] == ["sold out", "closed"]
     assert re.fullmatch(crashed, results[3].message)
@@ -272,6 +278,7 @@ async def test_interceptors(url, path, answers):
         for count, name in enumerate(("pass", "deny", "sync", "crash"), 1):
             await client.start(saga_of(work), Job(), saga_id=name, metadata={"x-user": "ann"})
             await eventually(lambda count=count: len(answers) >= count, what="the attempt ends")
+
     assert [(each.status_code, each.message) for each in answers[:4]] == [
         ("OK", ""),
         ("PERMISSION_DENIED", "not you"),
@@ -293,11 +300,13 @@ async def test_only_the_trace_and_baggage_of_the_caller_reach_the_steps(url, pat
     monkeypatch.setattr(StartHandler, "start", observed)
     span = trace.NonRecordingSpan(trace.SpanContext(7, 8, is_remote=False, trace_flags=trace.TraceFlags(1)))
     tenant.set("application")
+
     async with amends.embedded(url, services=[desk]) as client:
         token = context.attach(baggage.set_baggage("plan", "gold", trace.set_span_in_context(span)))
         await client.run(saga_of(work, work, look), Job("look"))
         context.detach(token)
         await client.run(saga_of(work), Job("look"))
+
     in_coordinator = ("none", True, 0, {}, True)
     on_loop = ("none", True)
     in_thread = ("none", False)
@@ -325,6 +334,7 @@ async def test_start_errors_equal_those_of_another_client(url):
         SagaClient(own.target) as other,
     ):
         await own.run(saga_of(work), Job(), saga_id="used")
+
         for job, saga_id in (
             (Job("other"), "used"),
             (Job(text="x" * 5_000), "large"),
@@ -349,6 +359,7 @@ async def test_deadline_and_cancellation_of_a_start_reach_its_handler(url, path,
         starting.cancel()
         await eventually(lambda: "cancelled" in seen, what="its handler is cancelled")
         client._transport.timeouts = Timeouts(call_s=0.5, unavailable_s=0)
+
         with pytest.raises(CoordinatorError, match="did not answer in time"):
             await client.start(saga_of(work), Job())
         await eventually(lambda: seen == ["started", "cancelled"] * 2, what="its handler is cancelled")

@@ -55,14 +55,17 @@ async def test_declared_and_client_driven_sagas_run_on_an_encrypted_ledger(url, 
     caplog.set_level(logging.INFO, "amends.coordinator")
     keys = tmp_path / "keys"
     keys.write_text(f"one {base64.b64encode(bytes(range(32))).decode()}\n")
+
     async with amends.embedded(url, services=SERVICES, settings={"encryption_key_file": str(keys)}) as client:
         assert isinstance(await client.run(buy, Order("declined"), saga_id="no"), Compensated)
         handle = await client.start(approve, Order(), saga_id="signalled")
         await handle.signal(approval, Order("secret-card"))
         assert isinstance(await handle.wait(BOUND), Committed)
+
         async with client.open("driven") as saga:
             await saga.call("reserve", reserve, Order("secret-card"))
             await saga.abort()
+
     assert calls == ["reserve no", "release no", "reserve signalled", "reserve driven", "release driven"]
     assert b"secret-card" not in b"".join(file.read_bytes() for file in tmp_path.glob("sagas.db*"))
     assert "saga_id='signalled'" in caplog.text
@@ -117,11 +120,13 @@ async def test_grpc_servicer_with_a_barrier_is_started_through_the_outbox(url, t
     spend.step(
         "spend", amends.method(PointsServiceServicer.Spend, SpendRequest, SpendResponse).with_request(spend.input)
     )
+
     async with amends.embedded(url, services=[Points()], relay=partial(outbox.Relay, sessions)) as client:
         with sessions.begin() as session:
             outbox.start_saga(spend, SpendRequest(point_count=1), saga_id="one", session=session)
         await eventually(spent.is_set, what="the relay delivers the start")
         assert isinstance(await client.handle(spend, "one").wait(BOUND), Committed)
+
     with sessions() as session:
         assert session.scalar(text("SELECT count(*) FROM amends_barrier")) == 1
     engine.dispose()
@@ -134,10 +139,12 @@ async def test_cli_and_console_find_the_application_by_its_ledger_url(url, tmp_p
 
     monkeypatch.chdir(tmp_path)
     assert "there is no ledger" in (await cli("saga", "list")).output
+
     async with serve_console(Config(coordinator=amends.embedded_address(url), port=0)) as console:
         async with amends.embedded(url, services=SERVICES) as client:
             await client.start(approve, Order(), saga_id="waiting")
             assert "embedded.Stock" in (await cli("participant", "list")).output
+
         async with amends.embedded(url, services=SERVICES) as client, httpx.AsyncClient(trust_env=False) as http:
             assert "approval" in (await http.get(f"{console.rstrip('/')}/sagas/waiting")).text
             assert (await cli("saga", "abort", "waiting", "--reason", "test")).exit_code == 0
@@ -185,12 +192,15 @@ async def test_shutdown_waits_for_a_handler_that_uses_the_client(url, sockets):
 
     slow = Saga("slow", input=Job)
     slow.pivot("work", work(slow.input))
+
     async with amends.embedded(url, services=[service]) as client:
         await client.start(slow, Job("a"), saga_id="slow")
         await entered.wait()
         asyncio.get_running_loop().call_later(0.1, finish.set)
+
     assert files_in(sockets) == []
     assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("amends")]
+
     async with amends.embedded(url, services=[service]) as client:
         assert isinstance(await client.handle(slow, "slow").wait(BOUND), Committed)
     assert calls == ["slow"]

@@ -62,6 +62,7 @@ async def test_streams_of_the_coordinator(url, limits):
             await anext(client.watch("missing"))
         assert (await StartServiceStub(channel).OpenStarts().read()).capacity
         assert await watched_health(channel) == HealthCheckResponse.SERVING
+
         listing = ServerReflectionStub(channel).ServerReflectionInfo([ServerReflectionRequest(list_services="")])
         assert (await listing.read()).list_services_response.service
 
@@ -79,6 +80,7 @@ async def test_streams_of_a_participant():
 async def test_refused_stream_keeps_its_status():
     server = ApiServer(ApiSettings(ledger_name="default", payload_limit_bytes=1_000))
     port = server.bind()
+
     await server.attach(None)
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:

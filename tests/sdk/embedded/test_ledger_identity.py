@@ -84,6 +84,7 @@ async def test_changed_search_path_keeps_the_ledger(hosted, is_older):
             hosted.run("UPDATE amends_ledger.node SET login = NULL")
         await asyncio.to_thread(bootstrap.migrate, hosted.url())
         await buy(hosted.url(), name="renamed")
+
     await buy(hosted.url(path="public,extensions"))
     assert calls == ["default"]
     assert hosted.ledgers() == ["amends_ledger"]
@@ -182,6 +183,7 @@ async def test_set_of_another_client_does_not_hide_the_ledger(hosted, pooled, lo
     hosted.run(f"ALTER DATABASE {{database}} SET search_path TO {login_path}; GRANT other TO shop")
     if schema == role:
         hosted.run(f"CREATE SCHEMA AUTHORIZATION {role}")
+
     await buy(hosted.url(role))
     hosted.run(f"GRANT ALL ON SCHEMA {schema} TO other; GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO other")
     with pooled(leaked, role=role) as url:
@@ -189,6 +191,7 @@ async def test_set_of_another_client_does_not_hide_the_ledger(hosted, pooled, lo
         await asyncio.to_thread(bootstrap.migrate, url)
         await buy(url)
         assert sql(url, SESSION_STATE) == state
+
     assert calls == ["default"]
     assert hosted.ledgers() == [schema]
 
@@ -214,10 +217,12 @@ async def test_set_that_may_select_another_ledger_is_refused(hosted, pooled):
         with pytest.raises(bootstrap.LedgerError, match="in amends_ledger is meant"):
             await asyncio.to_thread(bootstrap.migrate, url)
         assert hosted.ledgers() == ["amends_ledger"]
+
         await buy(hosted.url(path="tenant"), "order-2")
         with pytest.raises(EmbeddedError, match="in amends_ledger or tenant is meant"):
             await buy(url)
         await buy(url, ledger_schema="amends_ledger")
+
     assert len(calls) == 2
 
 
@@ -295,12 +300,14 @@ async def test_connect_query_keeps_its_ledger_beside_others(hosted, pooled):
     await buy(hosted.url(path="extensions"), "order-2")
     async with amends.embedded(hosted.url(), services=[mail], name="mail", settings=QUICK):
         pass
+
     with pooled(connect_query="SET search_path TO tenant") as url:
         await buy(url)
         await buy(url)
         sql(url, "SET search_path TO public")
         with pytest.raises(EmbeddedError, match="the one in tenant is meant"):
             await buy(url)
+
     assert len(calls) == 2
     assert hosted.ledgers() == ["amends_ledger", "extensions", "tenant"]
 
@@ -353,9 +360,11 @@ async def test_each_refusal_names_its_remedy(hosted):
     }.items():
         await refused(remedy)
         hosted.run(statement)
+
     await buy(hosted.url("anon"), "order-2")
     assert len(calls) == 2
     assert hosted.ledgers() == ["amends_ledger"]
+
     hosted.run("UPDATE amends_ledger.amends_version SET version_num = '0021'")
     await refused("as the role that owns the tables")
 
@@ -368,12 +377,14 @@ async def test_stored_name_survives_a_rename_and_a_move(request, database, socke
     await buy(url, "order-2", name="store")
     with pytest.raises(EmbeddedError, match=r"stores the name 'shop'.*unset AMENDS_LEDGER_NAME"):
         await buy(url, ledger_name="default")
+
     async with separate_coordinator(url) as address:
         server = ParticipantServer("store", coordinator=address)
         server.add(cards)
         async with server, SagaClient(address) as client:
             await server.announced()
             await client.run(checkout, Order())
+
     assert calls == ["shop"] * 3
     address = f"unix:{sockets}/reader"
     async with serve_read_only(bootstrap.Settings.load(ledger_url=url), address), SagaClient(address) as client:

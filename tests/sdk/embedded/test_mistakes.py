@@ -102,11 +102,13 @@ async def test_step_without_its_service_and_second_embed(url, tmp_path):
     elsewhere.pivot("pay", pay(elsewhere.input), participant="bank")
     built = Saga("built", input=Order, built_by=amends.Service("embedded.Builder"))
     built.pivot("pay", pay(built.input))
+
     async with amends.embedded(url, services=SERVICES) as client:
         with pytest.raises(InvalidDefinitionError, match=r"embedded\.Mail: add it to services="):
             await client.start(announce, Order(), saga_id="refused")
         with pytest.raises(SagaNotFoundError):
             await client.get("refused")
+
         with pytest.raises(InvalidDefinitionError, match=r"embedded\.Mail: add it to services="):
             async with client.open() as saga:
                 await saga.call("notify", notify, Order(), read_only=True)
@@ -114,6 +116,7 @@ async def test_step_without_its_service_and_second_embed(url, tmp_path):
             await client.start(elsewhere, Order())
         with pytest.raises(InvalidDefinitionError, match=r"embedded\.Builder: add it to services="):
             await client.start(built, Order())
+
         (tmp_path / "link").symlink_to(tmp_path)
         with pytest.raises(EmbeddedError, match="already embeds"):
             await start(f"sqlite:///{tmp_path}/link/sagas.db")
@@ -156,10 +159,12 @@ async def test_long_ledger_path_odd_directory_and_deleted_sockets(tmp_path, sock
     left = NodeSockets("a killed node")
     left.api.touch()
     os.utime(left.api, (0, 0))
+
     async with amends.embedded(f"sqlite:///{folder}/sagas.db", services=SERVICES) as client:
         assert (await client.run(buy, Order())).output.pid == os.getpid()
         assert left.link.parent.stat().st_mode & 0o777 == 0o700
         assert not left.api.exists()
+
         for path in files_in(directory):
             path.unlink()
         await eventually(lambda: "was deleted" in caplog.text, what="an error in the log")

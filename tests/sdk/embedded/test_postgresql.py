@@ -34,9 +34,11 @@ async def test_running_saga_moves_to_a_separate_coordinator(request, database):
             server = ParticipantServer(name, coordinator=address, capacity=1)
             server.add(service)
             await (await stack.enter_async_context(server)).announced()
+
         client = await stack.enter_async_context(SagaClient(address))
         await client.signal("moved", "approval", Order("declined"))
         assert isinstance(await client.handle(approve, "moved").wait(BOUND), Compensated)
+
     assert calls == ["reserve moved", "release moved"]
     if database != "url":
         assert sql(url, "SELECT schemaname FROM pg_tables WHERE tablename = 'saga'") == [("amends_ledger",)]
@@ -48,9 +50,12 @@ async def test_only_versions_of_one_application_share_a_ledger(postgres_ledger):
         for options in ({"services": [mail]}, {"services": [stock, mail]}, {"services": []}, {"name": "other"}):
             with pytest.raises(EmbeddedError, match=r"embedded\.Payments.*its own database"):
                 await embed(url, **options).__aenter__()
+
         with pytest.raises(bootstrap.LedgerError, match="Stop all processes of that application"):
             await separate_coordinator(url).__aenter__()
+
         assert sql(url, "SELECT count(*) FROM participant_instance") == [(0,)]
+
     async with separate_coordinator(url):
         with pytest.raises(EmbeddedError, match=r"separate coordinator.*SagaClient"):
             await embed(url).__aenter__()
@@ -79,6 +84,7 @@ async def test_new_version_takes_a_saga_that_the_old_version_cannot_run(postgres
         async with embed(postgres_ledger, [*SERVICES, mail]):
             for saga_id in ("handed-over", "by-name"):
                 assert isinstance(await old.handle(announce, saga_id).wait(BOUND), Committed)
+
     assert sorted(calls) == ["notify by-name", "notify handed-over"]
 
 

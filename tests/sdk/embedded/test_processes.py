@@ -71,6 +71,7 @@ def test_script_opens_no_port_changes_no_global_state_and_prints_nothing(termina
         "OTEL_METRICS_EXPORTER": "prometheus",
         "OTEL_TRACES_EXPORTER": "console",
     }
+
     assert terminal.run(f"{PROGRAM} leave_no_trace {url}") == ""
 
 
@@ -86,6 +87,7 @@ def test_saga_resumes_after_sigkill_although_a_forked_child_lives(terminal, url,
             patch.chdir(tmp_path)
             with amends.embedded_sync(url, services=SERVICES, settings=QUICK) as client:
                 assert type(client.handle("buy", "killed").wait(BOUND)) is amends.Committed
+
     assert calls == []
 
 
@@ -121,17 +123,21 @@ def test_django_workers_call_their_own_services_and_replace_each_other(terminal,
     terminal.callback(server.process.terminate)
     terminal.callback(server.process.send_signal, signal.SIGCONT)
     server.wait_until(lambda: server.output.count("is ready") == 2, "two workers")
+
     workers = set(map(int, re.findall(r"worker (\d+) is ready", server.output)))
     assert [tcp_listeners(pid) for pid in workers] == [{terminal.ports[7300]}] * 2
+
     with httpx.Client(timeout=TIMEOUT_S, trust_env=False) as http:
         answers = [http.get(f"http://{terminal.address(7300)}/order").json() for _ in range(6)]
     assert all(answer["view"] == answer["step"] for answer in answers)
+
     with SyncSagaClient(amends.embedded_address(postgres_database)) as client:
         handle = client.start(buy, Order(gate=str(tmp_path / "gate")))
         eventually_blocking(lambda: hung_process(tmp_path / "gate"), what="the payment is in flight")
         server.process.send_signal(signal.SIGSTOP)  # so that it starts no third worker
         os.kill(killed := hung_process(tmp_path / "gate"), signal.SIGKILL)
         assert {handle.result(BOUND).pid} == workers - {killed}
+
     server.process.terminate()
     server.process.send_signal(signal.SIGCONT)
     assert "Traceback" not in server.finish()

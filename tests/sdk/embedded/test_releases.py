@@ -55,15 +55,18 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
     with worker(url, "currency") as starts:
         starts.write("JPY\nUSD\n")
     result = CliRunner().invoke(app, ["check", till.__name__, "--against", url])
+
     finding = result.stdout.splitlines()[-1]
     assert result.exit_code == 1
     assert finding.startswith("definition pay, step charge, 2 unfinished sagas: this code lacks the field Payment.curr")
+
     with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
         eventually_blocking(lambda: finding in caplog.messages, what="the finding is logged")
         for saga_id in ("JPY", "USD"):
             client.abort(saga_id, reason="test")
             client.handle(till.pay, saga_id).wait(BOUND)
         result = CliRunner().invoke(app, ["check", till.__name__, "--against", url, "--json"])
+
     assert result.exit_code == 0
     assert json.loads(result.stdout)["findings"] == []
 
@@ -83,10 +86,12 @@ def test_check_and_start_up_name_exactly_the_sagas_whose_client_fails(tmp_path):
     old = run("old", sys.executable, "-m", module, url)
     assert old.returncode == 0, old.stderr
     assert old.stdout == "", old.stderr
+
     check = run("new", Path(sys.executable).with_name("amends"), "check", module, "--against", url)
     new = run("new", sys.executable, "-m", module, url)
     assert check.returncode == 1, check.stderr + new.stderr
     assert new.returncode == 0, check.stderr + new.stderr
+
     failed = {line.split()[0] for line in new.stdout.splitlines()}
     assert named(check.stdout) == named(new.stderr) == failed
     assert failed == {
@@ -109,13 +114,16 @@ def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, caplo
             what="the check works beside the older worker",
             bound_s=BOUND.total_seconds(),
         )
+
     with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
         for saga_id in ("JPY", "EUR"):
             client.signal(saga_id, "approval", till.Answer())
         assert client.handle(till.pay, "EUR").wait(BOUND).output.text == "500 EUR"
+
         eventually_blocking(lambda: client.get("JPY").intents[-1].last_error, what="the call waits")
         eventually_blocking(lambda: "this code lacks the field Payment.currency" in caplog.text, what="the warning")
         shown = CliRunner().invoke(app, ["saga", "get", "JPY"], env={"AMENDS_COORDINATOR": url}).stdout
+
     assert '("currency",)' in shown
 
 
@@ -157,5 +165,6 @@ def test_check_does_not_let_the_target_serve(url, tmp_path, start):
         "raise AssertionError('it has started')\n"
     )
     result = CliRunner().invoke(app, ["check", str(target), "--against", url])
+
     assert result.exit_code == 1, result.output
     assert "1 unfinished saga: this code lacks the method embedded.Till/Charge" in result.stdout

@@ -33,17 +33,20 @@ async def test_dead_letter_is_announced_with_a_command_that_repairs_it(url, capl
 
     saga = amends.Saga("buggy", input=Order)
     saga.pivot("charge", charge(saga.input), retry=amends.Retry(maximum_attempts=1))
+
     async with amends.embedded(url, services=[service]) as client:
         handle = await client.start(saga, Order(), saga_id="one")
         await eventually(lambda: warnings(caplog, "amends.coordinator"), what="the warning")
         for _ in range(2):
             with pytest.raises(amends.WaitTimeoutError) as timeout:
                 await handle.wait(timedelta(milliseconds=10))
+
         [logged] = warnings(caplog, "amends.coordinator")
         [noticed] = warnings(caplog, "amends.client")
         for text in (logged, noticed, str(timeout.value)):
             assert re.search(r"KeyError.*`amends deadletter retry one/charge/action/1 ", text)
             assert amends.embedded_address(url) in text  # It survives the restart that fixes the bug.
+
         prices["good"] = 1
         command = shlex.split(logged.split("`")[1])
         assert (await asyncio.to_thread(CliRunner().invoke, app, command[1:])).exit_code == 0
@@ -75,15 +78,18 @@ async def test_saga_with_any_damaged_column_ends_or_is_announced_after_a_crash(u
     buy = amends.Saga("buy", input=Order)
     buy.step("reserve", reserve(buy.input))
     buy.pivot("pay", pay(buy.input), timeout=BOUND)  # A retry would end the saga before the crash.
+
     with closing(sqlite3.connect(tmp_path / "crashed.db", isolation_level=None)) as crashed:
         async with amends.embedded(url, services=SERVICES, settings={"stop_grace_s": 0.1}) as client:
             with closing(sqlite3.connect(tmp_path / "sagas.db")) as live:
                 columns = "SELECT ?1 || '-' || name FROM pragma_table_info(?1) WHERE name NOT IN ('id', 'saga_id')"
                 ids = [name for table in ("saga", "intent") for (name,) in live.execute(columns, [table])]
                 ids = sorted(set(ids) - {"intent-method", "intent-participant"})  # Any name is valid: "call not sent".
+
                 await asyncio.gather(*(client.start(buy, Order(gate=f"{tmp_path}/{n}"), saga_id=n) for n in ids))
                 await eventually(lambda: all(hung_process(tmp_path / each) for each in ids), what="calls in flight")
                 live.backup(crashed)
+
         for saga_id in ids:
             table, column = saga_id.split("-")
             key = "id" if table == "saga" else "step = 'pay' AND saga_id"

@@ -77,7 +77,9 @@ async def test_cancelled_call_is_not_sent_after_its_hold(shop):
         await operator.PlaceHold(PlaceHoldRequest(**hold))
         await at(60)
         await operator.ReleaseHold(ReleaseHoldRequest(**hold))
+
         assert isinstance(await shop.end(handle), Committed)
+
     assert shop.log == ["begin", "second"]
 
 

@@ -140,8 +140,10 @@ async def test_abort_during_a_pivot_is_reported_as_stored_and_stops_the_next_one
         await charging.wait()
         with pytest.raises(AbortPendingError, match="is stored"):
             await client.abort(handle.saga_id)
+
         aborted.set()
         assert (await handle.wait(WAIT)).reason == "ABORTED"
+
     assert shop.log == []
 
 
@@ -169,6 +171,7 @@ async def test_an_abort_reports_a_pivot_that_ends_after_its_last_attempt(shop, t
 
     monkeypatch.setattr(commands, "PIVOT_POLL_DELAYS_S", ())
     monkeypatch.setattr(Transport, "get", get_after_the_end)
+
     async with (
         in_process_coordinator(tmp_path) as node,
         server_of(shop, node),

@@ -313,7 +313,9 @@ async def test_worker_that_a_step_started_serves_others_too(engine):
             await asyncio.wrap_future(pool.submit(write))
             written.set()
             assert (await answer).split()[0] == REJECTED
+
         await asyncio.wrap_future(pool.submit(write))
+
     assert seen == ["unset"]
     assert count(engine) == 2
 

@@ -36,6 +36,7 @@ def test_status_table(call, api, direction):
     call.settings["follow_redirects"] = True
     expected = {status: outcome for outcome, statuses in table.items() for status in statuses}
     api.script += [reply(status, Location="/login") for status in expected]
+
     assert {status: type(call(a_step(direction), rejected=SOLD_OUT)) for status in expected} == expected
     assert len(api.seen) == len(expected)
 
@@ -120,6 +121,7 @@ def test_headers(call, api):
     call(key_header=None)
     call(method="get", gone=bool)
     call(a_step("compensation"), use_action_key=True)
+
     first = api.seen[0].headers
     renamed = api.seen[1].headers
     assert [first[name] for name in ("traceparent", "tracestate", "baggage", "X-Own")] == [

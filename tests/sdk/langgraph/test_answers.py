@@ -228,6 +228,7 @@ async def test_tool_calls_keep_their_own_answers_in_any_order(shop, blocking):
 
     graph = shop.chain(ToolNode([tool("decide")(decide if blocking else decide_in_order)]))
     calls = [{"name": "decide", "args": {"item": item}, "id": item} for item in order]
+
     run = await shop.run(graph, {"messages": [AIMessage("", tool_calls=calls)]})
     for _ in range(3):
         (question,) = run.interrupts
@@ -236,6 +237,7 @@ async def test_tool_calls_keep_their_own_answers_in_any_order(shop, blocking):
             await pause()
         asked.clear()
         run = await shop.run(graph, Command(resume={question.id: question.value != "car"}))
+
     assert run.status == "committed"
     assert [each.content for each in run.values["messages"][1:]] == ["tea", "declined", "cup"]
 
@@ -335,9 +337,11 @@ async def test_question_stays_pending_when_another_is_answered(shop, where, give
     node = {"subgraph": shop.chain(checks, subgraph=True), "task": calls}.get(where, checks)
     builder = StateGraph(State).add_node(asks).add_node("checks", node).add_node("pay", buys("tea"))
     builder.add_edge(START, "asks").add_edge(START, "checks").add_edge(["asks", "checks"], "pay")
+
     run = await shop.start(graph := builder.compile(shop.saver))
     pending = {each.value: each for each in run.interrupts}
     run = await shop.run(graph, Command(resume={pending["approve?"].id: True}))
+
     assert run.interrupts == (pending["fraud?"],)
     assert shop.log == []
     assert (await shop.run(graph, given)).status == ("committed" if log else "compensated")

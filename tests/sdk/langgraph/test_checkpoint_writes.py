@@ -188,12 +188,14 @@ async def test_turn_after_a_double_start_continues_the_committed_state(shop, end
 
     graph = shop.chain(delegates if in_subgraph else thinks)
     starts = [asyncio.create_task(shop.start(graph)) for _ in range(2)]
+
     await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)
     if ends == "before":
         released.set()
         await asyncio.wait(starts)
     await shop.start(graph, saga_id="next")
     released.set()
+
     assert [run.values["notes"] for run in await asyncio.gather(*starts)] == [["first"], ["first"]]
     assert (await graph.aget_state(shop.config)).values["notes"] == ["first", "second"]
 
@@ -221,6 +223,8 @@ async def test_retry_must_not_repeat_a_change_in_place(shop, kind, repeats, stat
         "with_fallbacks": RunnableLambda(prices).with_fallbacks([RunnableLambda(prices)]),
     }[kind]
     builder = StateGraph(Loose).add_node("n0", node, retry_policy=policy if kind == "node" else None)
+
     run = await shop.run(builder.add_edge(START, "n0").compile(shop.saver), {"value": []})
+
     assert run.status == status
     assert ("in place" in str(run.error)) == repeats

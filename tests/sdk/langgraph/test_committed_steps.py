@@ -81,10 +81,12 @@ async def test_answer_that_no_interrupt_would_get_is_refused(shop):
         await shop.run(graph, Command(resume={}))
     with pytest.raises(GraphRunError, match="None is no answer"):
         await shop.run(graph, Command(resume={question.id: None}))
+
     await graph.aupdate_state(shop.config, {"notes": ["note"]})
     for answer in (NO, Command(resume={question.id: False})):
         with pytest.raises(GraphRunError, match="no interrupt waits"):
             await shop.run(graph, answer)
+
     assert (await shop.run(graph, None)).status == "paused"
     assert (await shop.run(graph, NO)).status == "compensated"
 
@@ -110,6 +112,7 @@ async def test_restarted_subgraph_commits_one_choice(shop, checkpointer, restart
     graph = shop.chain(outer, node_options=RETRY)
     run = await shop.start(graph)
     run = await shop.run(graph, YES) if restart == "interrupt" else run
+
     if "cup" in shop.log:
         assert_dropped(shop, run, "tea")
     else:
@@ -372,12 +375,14 @@ async def test_subgraph_with_its_own_state_runs_each_call(shop, how):
     builder = StateGraph(State).add_node("call", blocks if how == "sync" else invokes, **RETRY)
     builder.add_node("lap", lambda _: {"notes": ["lap"] * (how != "second_order")}).add_edge("call", "lap")
     builder.add_conditional_edges(START, route).add_conditional_edges("lap", route)
+
     graph = builder.compile(shop.saver, interrupt_before=["call"] * (how == "breakpoint"))
     for saga_id, notes in {"s": ["tea"], "t": ["cup"]}.items() if how == "second_order" else [("s", [])]:
         run = await shop.run(graph, {"notes": notes}, saga_id=saga_id)
         while run.status == "paused":
             answer = Command(resume={run.interrupts[0].id: True}) if run.interrupts else None
             run = await shop.run(graph, answer, saga_id=saga_id)
+
     assert run.status == "committed"
     assert sorted(shop.log) == ["cup", "tea"]
 
@@ -394,14 +399,17 @@ async def test_update_state_on_a_subgraph_keeps_its_approval_or_is_refused(shop,
     plan = {"goto": Command(goto="ask"), "send": Command(goto=Send("ask", {})), "edge": None}[route]
     builder = StateGraph(State).add_node("plan", lambda _: plan).add_node("ask", asks).add_edge(START, "plan")
     builder = builder.add_edge("plan", "ask") if route == "edge" else builder
+
     await shop.start(graph := shop.chain(builder.compile(checkpointer), buys("tea")))
     await graph.aupdate_state(paused := await edited_config(shop, graph, nested=True), {"notes": ["note"]})
     if plan is not None:
         with pytest.raises(GraphRunError, match="waiting for ask"):
             await shop.run(graph, None)
         await graph.aupdate_state(paused, Command(update={"notes": ["note"]}, goto=plan.goto))
+
     assert (await shop.run(graph, None)).status == "paused"
     assert shop.log == []
+
     run = await shop.run(graph, YES)
     assert run.status == "committed"
     assert run.values["notes"] == ["note", "tea"]
@@ -419,14 +427,17 @@ async def test_update_state_does_not_lose_a_finished_branch(shop, nested, second
     graph = (
         builder.add_node(asks).add_edge(START, "plan").add_edge("plan", "asks").compile(None if nested else shop.saver)
     )
+
     await shop.start(graph := shop.chain(graph) if nested else graph)
     paused = await edited_config(shop, graph, nested)
     await graph.aupdate_state(paused, {"notes": ["note"]}, as_node="asks")
     with pytest.raises(GraphRunError, match="waiting for reserves"):
         await shop.run(graph, None)
+
     await graph.aupdate_state(paused, {"notes": ["note"]}, as_node="plan")
     await shop.run(graph, None)
     run = await shop.run(graph, YES)
+
     if second == "tea":
         assert run.status == "committed"
         assert shop.log == ["tea", "box"]
@@ -487,8 +498,10 @@ async def test_retry_or_fallback_inside_a_node_commits_one_choice(shop, how, sec
         **dict.fromkeys(["tool", "tool_message"], ToolNode([book], awrap_tool_call=repeats)),
     }.get(how, RunnableLambda(whole).with_retry(**retry))
     given = {"messages": [AIMessage("", tool_calls=[{"name": "book", "args": {}, "id": "1"}])]}
+
     run = await shop.run(graph := shop.chain(node), given)
     run = await shop.run(graph, YES) if how == "resumed" else run
+
     if second == "tea":
         assert run.status == "committed"
         assert shop.log == ["tea"]

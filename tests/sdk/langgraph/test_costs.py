@@ -52,6 +52,7 @@ async def test_each_further_tool_call_costs_the_same(shop, monkeypatch, layout):
 
     monkeypatch.setattr(lease, "RENEW_S", 3_600)  # On a busy machine, a renewal would add its reads to a run.
     count(Records, "last")
+
     for calls in (2, 6, 10):
         shop.saver = InMemorySaver(serde=JsonPlusSerializer())
         count(shop.saver.serde, "loads_typed")
@@ -60,6 +61,7 @@ async def test_each_further_tool_call_costs_the_same(shop, monkeypatch, layout):
         work.clear()
         assert (await shop.run(graph, {"messages": ["hi"]}, saga_id=f"s{calls}")).status == "committed"
         totals.append(work.copy())
+
     small, medium, large = totals
     for name in ("last", "loads_typed"):
         assert large[name] - medium[name] <= 1.1 * (medium[name] - small[name]), (name, totals)

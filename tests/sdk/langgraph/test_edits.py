@@ -55,6 +55,7 @@ async def test_none_returns_the_breakpoint_to_which_an_edit_has_led(shop, nested
     state = await graph.aget_state(shop.config, subgraphs=True)
     await graph.aupdate_state(state.tasks[0].state.config if nested else shop.config, {"notes": []}, as_node="n1")
     await refuses(shop, graph, Command(update={"notes": ["tip"]}), "may have stopped at a breakpoint")
+
     for log in ([], ["tea"]):
         assert (await shop.run(graph, None)).status == "paused"
         assert shop.log == log
@@ -149,6 +150,7 @@ async def test_answer_to_a_tool_may_have_an_update_that_the_tool_does_not_depend
 
     message = AIMessage("", id="m", tool_calls=[{"name": name, "args": {"item": "tea"}, "id": "1"}])
     builder = StateGraph(Order).add_node("tools", ToolNode([pay, pay_from_state])).add_conditional_edges(START, route)
+
     await shop.run(graph := builder.compile(shop.saver), {"messages": [message], "item": "tea"})
     edited = AIMessage("", id="m", tool_calls=[{"name": name, "args": {"item": "cup"}, "id": "1"}])
     for change in (edited, ToolMessage("declined", tool_call_id="1")):

@@ -240,7 +240,9 @@ async def test_hidden_error_rolls_back(shop, hidden_by, pauses):
     if hidden_by == "error_handler":
         second = [buys("a", "cup")]
         options = {"error_handler": lambda state: Command(goto="n2" if pauses else ())}
+
     run = await shop.start(shop.chain(buys("a", "tea"), *second, *[asks] * pauses, node_options=options))
+
     assert run.status == "compensated"
     assert type(run.error) is StepNameInUseError
     assert shop.names("s") == []
@@ -262,6 +264,7 @@ async def test_hidden_outage_is_not_forgotten_by_the_next_run(shop, handled, sta
         pytest.raises(CoordinatorUnavailableError),
     ):
         await shop.run(graph, Command(resume=True))
+
     assert (await shop.run(graph, None)).status == status
     assert shop.names("s") == ([] if handled else ["cup", "tea"])
 
@@ -278,6 +281,7 @@ async def test_cache_skips_no_step_and_no_approval(shop, where):
     policy = {"cache_policy": CachePolicy()}
     cached = {"node_options": policy, "cache": InMemoryCache()}
     subgraphs = [shop.chain(approved, subgraph=True, **cached)]
+
     graph = shop.chain(approved, **cached) if where == "node" else shop.chain(calls, cache=InMemoryCache())
     for saga_id in "st":
         assert (await shop.start(graph, saga_id=saga_id)).status == "paused"
@@ -303,7 +307,9 @@ async def test_route_to_an_unknown_node_rolls_back(shop, how, where):
     if how == "before_a_question":
         builder.add_sequence([("next", lambda _: None), asks]).add_edge("route", "next")
     graph = builder.compile(shop.saver) if where == "root" else shop.chain(builder.compile(where))
+
     run = await shop.start(graph)
+
     assert run.status == "compensated"
     assert "no node review" in str(run.error)
     assert shop.effects == {}

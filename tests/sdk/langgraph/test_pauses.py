@@ -65,7 +65,9 @@ async def test_unanswered_interrupt_rolls_back_before_the_next_node(shop, how):
         "handoff": beside_a_question(lambda: leave),
         "tool": calls_tool,
     }[how]
+
     run = await shop.start(shop.chain(buys("tea"), node, buys("cup")))
+
     assert run.status == "compensated"
     assert shop.log == ["tea", "undo tea"]
     assert "unanswered interrupt" in str(run.error)
@@ -103,6 +105,7 @@ async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earli
 
     graph = shop.chain(hangs_once)
     answer = Command(update={"notes": ["tip"]}, resume=True)
+
     await shop.start(graph)
     if earlier:
         await shop.run(graph, Command(update={"notes": earlier}))
@@ -113,6 +116,7 @@ async def test_answer_repeated_after_a_crash_applies_its_update_once(shop, earli
     crashed.cancel()
     await asyncio.wait([crashed])
     run = await shop.run(graph, answer)
+
     assert run.status == "committed"
     assert run.values["notes"] == [*earlier, "tip"]
 
@@ -175,8 +179,10 @@ async def test_answer_that_fails_its_schema_is_refused_and_can_be_corrected(shop
         with pytest.raises(GraphRunError, match="response_schema"):
             await shop.run(graph, Command(resume=answer))
     assert (await shop.run(graph, None)).interrupts == (question,)
+
     run = await shop.run(graph, Command(resume={question.id: 3}))
     assert [each.value for each in run.interrupts] == ["approve?"]
+
     run = await shop.run(graph, YES)
     assert run.status == "committed"
     assert run.values["notes"][-2:] == [3, True]
@@ -216,9 +222,11 @@ async def test_repeated_update_applies_once_and_passes_no_breakpoint(shop, stati
         run = await shop.run(graph, tip)
         assert run.status == "paused"
         assert run.values["notes"] == ["tip", *["tea"] * static]
+
     await shop.run(graph, gift)
     with pytest.raises(GraphRunError, match="already got this update"):
         await shop.run(graph, tip)
+
     run = await shop.run(graph, None if static else YES)
     assert run.status == "committed"
     assert run.values["notes"].count("tip") == 1
@@ -300,11 +308,14 @@ async def test_repeated_resume_does_not_pass_a_pause_that_no_call_has_returned(s
         else:
             with pytest.raises(CoordinatorUnavailableError):
                 await shop.run(graph, given)
+
     with pytest.raises(GraphRunError, match="no interrupt waits"):
         await shop.run(graph, Command(resume=False))
+
     run = await shop.run(graph, given)
     assert run.status == "paused"
     assert shop.log == []
+
     given = Command(resume={each.id: True for each in run.interrupts}) if second == "parallel" else given
     assert (await shop.run(graph, given)).status == "committed"
     assert shop.log == ["tea"]
@@ -483,8 +494,10 @@ async def test_approval_of_a_retry_does_not_commit_the_choice_of_its_first_try(s
     subgraph = shop.chain(lambda _: {"notes": [next(items)]}, confirms, orders, subgraph=True, interrupt_before=stops)
     graph = shop.chain(subgraph.with_retry(retry_if_exception_type=(OSError,), wait_exponential_jitter=False))
     approval = YES if pause == "question" else None
+
     await shop.start(graph)
     assert (await shop.run(graph, approval)).status == "paused"
+
     run = await shop.run(graph, approval)
     assert run.status == "compensated"
     assert "an earlier try" in str(run.error)

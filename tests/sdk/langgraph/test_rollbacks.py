@@ -56,6 +56,7 @@ async def test_saga_after_a_refund_charges_again(shop, ending):
     graph = checkout(shop.saver, pays, ships)
     given = {"item": "tea" if ending in ("pivot", "abort") else "sold-out"}
     options = {"pivot": {"pivot": lambda _: take(Item("sold-out"))}, "abort": {"interrupt_before": ["n1"]}}
+
     await shop.run(graph, given, **options.get(ending, {}))
     async with shop.client.attach("s") as saga:
         await saga.abort()
@@ -63,9 +64,11 @@ async def test_saga_after_a_refund_charges_again(shop, ending):
     get = shop.client.get
     with patch.object(shop.client, "get", lambda saga_id: get("unknown" if ending == "forgotten" else saga_id)):
         run = await shop.run(graph, {"item": "cup"}, saga_id="t")
+
     assert run.status == "committed"
     assert run.values["notes"] == ["paid"]
     assert shop.names("t") == ["charge", "cup"]
+
     late = await shop.run(graph, given)
     assert late.status == "compensated"
     assert late.values == failed.values
@@ -87,6 +90,7 @@ async def test_saga_after_two_rollbacks_has_their_inputs_and_none_of_their_work(
             if name == "c" and not restores:
                 patches.setattr(invocation, "restore", lambda *_: asyncio.sleep(0))
             run = await shop.run(graph, given | ({} if name == "d" else {"city": name}), saga_id=name)
+
     kept = ["a", "work", "b", *(["c"] if restores else []), "d", "work"]
     assert run.status == "committed"
     assert run.values["city"] == "c"
@@ -193,6 +197,7 @@ async def test_turn_outside_run_graph_stays_without_the_undone_work(shop, saver,
     await chat.ainvoke({"messages": ["hi"]}, shop.config, durability="exit" if turn == "exit_durability" else None)
     await chat.ainvoke({"city": "Oslo"}, shop.config)
     run = await shop.run(checkout(saver, pays, ships), {"item": "cup"}, saga_id="t")
+
     assert run.status == "committed"
     assert shop.names("t") == ["charge", "cup"]
     assert run.values["cart"] == {"size": "small", "gift": True}
@@ -269,11 +274,14 @@ async def test_edit_by_the_caller_is_kept(shop, when):
     await edit("before")
     await shop.run(graph, {"item": "sold-out"}, interrupt_before=["n1"])
     await edit("during")
+
     resume = Command(update={"city": "Oslo"}) if when == "command" else None
     assert (await shop.run(graph, resume)).status == "compensated"
+
     await edit("after")
     await edit("as_failed_node", "n1")
     run = await shop.run(graph, {"item": "cup"}, saga_id="t")
+
     assert run.values["city"] == "Oslo"
     assert run.values["notes"] == ["pot", "paid"]
     assert shop.names("t") == ["charge", "cup"]

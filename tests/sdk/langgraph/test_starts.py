@@ -100,16 +100,20 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
         "input": (shop.saver, "aput", is_input),
     }
     gate = Gate(monkeypatch, *points[held])
+
     first = await gate.holds(shop.start(shop.chain(chooses)))
     assert gate.reached.is_set()
+
     async with AsyncSqliteSaver.from_conn_string(str(tmp_path / "graph.db")) as other:
         graph = shop.chain(chooses, checkpointer=other if saver == "second_connection" else shop.saver)
         # A call that waits for the lease reads the saga. If the first call has no lease yet, the second one wins it.
         pause = Gate(monkeypatch, *((GraphSaga, "__aenter__") if held in ("mark", "bid") else (shop.client, "get")))
+
         second = await pause.holds(shop.start(graph))
         gate.opened.set()
         pause.opened.set()
         results = [(run.status, run.values["notes"]) for run in await asyncio.gather(first, second)]
+
     assert results == [("committed", ["tea"])] * 2
     assert runs == ["tea"]
     assert shop.log == ["tea"]
@@ -118,6 +122,7 @@ async def test_second_start_gets_the_result_of_the_first(shop, tmp_path, monkeyp
 async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeypatch):
     graph = shop.chain(picks([]), asks)
     gate = Gate(monkeypatch, shop.saver, "aput", is_input)
+
     first = await gate.holds(shop.start(graph))
     try:
         with pytest.raises(WaitTimeoutError, match="still running"):
@@ -125,6 +130,7 @@ async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeyp
     finally:
         gate.opened.set()
         run = await first
+
     assert (await shop.start(graph)).interrupts == run.interrupts
     assert (await shop.run(graph, YES)).status == "committed"
     assert shop.log == ["tea"]
@@ -134,6 +140,7 @@ async def test_start_that_times_out_behind_another_changes_nothing(shop, monkeyp
 async def test_waiting_start_takes_over_from_one_that_has_stored_no_checkpoint(shop, monkeypatch, how):
     graph = shop.chain(buys("tea"))
     gate = Gate(monkeypatch, Invocation, "invoke")
+
     first = await gate.holds(shop.start(graph))
     second = await (waiting := Gate(monkeypatch, shop.client, "get")).holds(shop.start(graph))
     with patch.object(lease.Turn, "_release", autospec=True, side_effect=lease.Turn._release) as release:
@@ -142,6 +149,7 @@ async def test_waiting_start_takes_over_from_one_that_has_stored_no_checkpoint(s
             monkeypatch.setattr(lease, "LEASE_S", 0)
         first.cancel()
         await asyncio.wait([first])
+
     waiting.opened.set()
     assert (await asyncio.wait_for(second, BOUND_S)).status == "committed"
     assert shop.log == ["tea"]
@@ -186,12 +194,14 @@ async def test_start_renews_only_the_lease_on_its_input_checkpoint_once_that_exi
     later = time.time() + 2 * lease.LEASE_S
     write = shop.saver.aput_writes
     graph = shop.chain(slow)
+
     with patch.object(lease, "time", wraps=time) as clock, patch.object(shop.saver, "aput_writes", watched):
         clock.time.return_value = later
         first = asyncio.create_task(shop.start(graph))
         await eventually(lambda: places.count("input") >= 3, what="three renewals", bound_s=BOUND_S)
         with pytest.raises(WaitTimeoutError, match="still running"):
             await shop.start(graph, wait_timeout=timedelta(seconds=0.1))
+
     go_on.set()
     assert (await first).status == "committed"
     assert "mark" not in places[places.index("input") :]

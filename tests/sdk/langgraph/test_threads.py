@@ -57,6 +57,7 @@ async def test_saga_that_timed_out_runs_no_node(shop):
                 break
     else:
         pytest.fail("every saga timed out before its graph paused")
+
     await shop.client.handle("any", saga_id).wait()
     run = await shop.run(graph, YES, saga_id=saga_id)
     assert run.status == "compensated"
@@ -170,6 +171,7 @@ async def test_call_waits_for_a_running_start(shop, given):
     finally:
         released.set()
         runs = await asyncio.gather(first, shop.run(graph, given))
+
     assert [run.status for run in runs] == ["paused"] * 2
     assert len(starts) == 1
 
@@ -257,8 +259,10 @@ async def test_cancelled_run_decides_nothing_and_continues(shop, given, second, 
     await began.wait()
     first.cancel()
     await asyncio.wait([first])
+
     assert first.cancelled()
     assert await shop.is_open()
+
     released.set()
     run = await shop.run(graph, given)
     assert run.status == status
@@ -323,10 +327,12 @@ async def test_time_travel_is_refused(shop, paused):
 async def test_second_order_on_a_thread_needs_its_own_saga(shop, paused):
     with pytest.raises(GraphRunError, match="still has the open saga 's'"):
         await shop.start(paused, saga_id="t")
+
     await shop.run(paused, YES)
     with pytest.raises(GraphRunError, match="another thread or input"):
         await shop.run(paused, {"notes": ["second"]})
     assert (await shop.start(paused, saga_id="t")).status == "paused"
+
     late = await shop.run(paused, YES)
     assert late.status == "committed"
     assert late.values["notes"] == ["tea", "cup"]
@@ -409,6 +415,7 @@ async def test_mistakes_are_named_and_lose_nothing(shop, paused):
     }.items():
         with pytest.raises(Exception, match=message):
             await mistake()
+
     assert [saga.saga_id async for saga in shop.client.list()] == ["s"]
     assert [(await shop.run(paused, given)).status for given in (None, YES)] == ["paused", "committed"]
 
@@ -435,9 +442,11 @@ async def test_failed_commit_is_not_completed_after_an_edit_or_without_its_pivot
     graph = shop.chain(buys("tea"))
     with patch.object(GraphSaga, "_commit", side_effect=asyncio.CancelledError), pytest.raises(asyncio.CancelledError):
         await shop.start(graph, pivot=pivot)
+
     await graph.aupdate_state(shop.config, {"notes": ["too late"]})
     with pytest.raises(GraphRunError, match="the commit has begun"):
         await shop.run(graph, None, pivot=pivot)
+
     async with shop.client.attach("s") as saga:
         await saga.commit()
     with pytest.raises(GraphRunError, match="committed outside run_graph"):

@@ -57,7 +57,9 @@ async def test_swallowed_interrupt_rolls_back_before_the_next_step(shop, where):
         "handler": [handled],
     }[where]
     options = {"error_handler": lambda _: Command(goto="n2")} if where == "handler" else None
+
     run = await shop.start(shop.chain(buys("tea"), *nodes, buys("cup"), node_options=options))
+
     assert_rolled_back_before_the_cup(shop, run, "unanswered interrupt")
 
 
@@ -227,9 +229,11 @@ async def test_subgraph_that_is_left_before_its_other_branch_asks_rolls_back(sho
         calls = [{"name": "branch", "args": {"name": name}, "id": name} for name in ("prepare", "leaves")]
         node = shop.chain(lambda _: {"messages": [AIMessage("", tool_calls=calls)]}, ToolNode([branch]), subgraph=True)
     graph = shop.chain(buys("tea"), node, buys("cup"), node_options={"error_handler": lambda _: Command(goto="n2")})
+
     run = await shop.start(graph)
     run = await shop.run(graph, YES) if how == "answered_handoff" else run
     released.set()
+
     assert_rolled_back_before_the_cup(shop, run, "parallel branch")
 
 
@@ -265,6 +269,7 @@ async def test_node_renamed_behind_a_join_does_not_commit(shop, name, full, nest
         error = (await shop.run(deploy(name), None if full else YES)).error
     except GraphRunError as refusal:
         error = refusal
+
     if name == "pay":
         assert error is None
         assert shop.log == ["tea", "cup"]

@@ -76,5 +76,6 @@ async def test_order_and_delivery_survive_random_faults(database: OutboxDatabase
         disturbing.cancel()
         await asyncio.wait([disturbing])
         await database.until(lambda: database.written() == [], what=f"all are deleted (seed {seed})")
+
     for key in KEYS:
         assert texts(publisher.events, key) == [f"{key}{number}" for number in range(EVENTS_PER_KEY)], f"seed {seed}"

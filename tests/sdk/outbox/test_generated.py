@@ -251,4 +251,5 @@ async def test_programs_in_a_barrier(database, databases, seeds):
                 assert (answer.code is grpc.StatusCode.OK) == (transaction.ending == "commit"), answer.text
                 if transaction.ending == "commit":
                     expected.extend(runs[-1].stack.pop())
+
     await database.alter(*(delete(table) for table in barrier.TABLES.sorted_tables))

@@ -52,9 +52,11 @@ async def test_a_handler_publishes_with_its_work(
     """O1: the work, response and event commit together."""
     participant.handlers.do = placed
     publisher = MemoryPublisher()
+
     async with Relay(database.sessions, publisher, QUICK):
         answer = await participant.do(barred.Step(saga_id="order-1"))
         (event,) = await publisher.received(1)
+
     assert answer.code is grpc.StatusCode.OK
     assert event.saga_id == "order-1"
     assert event.step == "do"
@@ -152,12 +154,14 @@ async def test_an_effect_publishes_once_it_is_done(database: OutboxDatabase, rec
     server = ParticipantServer("barred", coordinator=barred.NO_COORDINATOR, stop_grace_s=0)
     server.add(PublishingEffect(database.async_sessions))
     step = barred.Step(saga_id="order-1")
+
     async with (
         barred.database_at(database.url, plain=True) as behind,
         server,
         grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
     ):
         participant = barred.called(behind, channel)
+
         assert (await participant.do(step)).code is grpc.StatusCode.UNKNOWN
         assert database.written() == []
         if recorded_by == "lookup":
@@ -165,6 +169,7 @@ async def test_an_effect_publishes_once_it_is_done(database: OutboxDatabase, rec
         for _ in range(2):
             assert (await participant.do(step)).effect_id == "1"
         assert (await participant.find(step)).effect_id == "1"
+
     assert database.written() == [("order-1/do/action", "authorized")]
     await database.alter(*(delete(table) for table in barrier.TABLES.sorted_tables))
 
@@ -174,11 +179,13 @@ async def test_an_event_carries_the_trace(database: OutboxDatabase) -> None:
     span = SpanContext(
         0x0AF7651916CD43DD8448EB211C80319C, 0xB7AD6B7169203331, is_remote=False, trace_flags=TraceFlags(1)
     )
+
     token = telemetry_context.attach(set_span_in_context(NonRecordingSpan(span)))
     try:
         await database.publish("a", "traced")
     finally:
         telemetry_context.detach(token)
+
     with database.sync_sessions() as session:
         headers = session.execute(select(OUTBOX.c.headers)).scalar_one()
     assert headers == {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}

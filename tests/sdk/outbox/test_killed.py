@@ -38,8 +38,10 @@ async def test_kill_before_delete_causes_redelivery(database: OutboxDatabase, tm
     before = journal.read_text().splitlines()
     async with Relay(database.sessions, Journal(journal, 0), OPTIONS):
         await database.until(lambda: database.written() == [], what="the next relay delivers the rest")
+
     after = [line.split() for line in journal.read_text().splitlines()]
     assert before[-1].split() in after[5:], "the last event before the death was not delivered again"
+
     first_times: dict[str, tuple[str, str]] = {}
     for event_id, key, text in after:
         assert first_times.setdefault(event_id, (key, text)) == (key, text)

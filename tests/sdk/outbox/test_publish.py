@@ -30,6 +30,7 @@ async def test_an_event_is_written_with_its_transaction(database: OutboxDatabase
     )
     with database.sync_sessions() as session:
         row = session.execute(select(OUTBOX).order_by(OUTBOX.c.id)).first()
+
     assert row is not None
     assert row.event_id == event_id
     assert row.topic == "orders"
@@ -87,10 +88,12 @@ async def test_commit_with_an_open_savepoint_never_drops_events(database: Outbox
         session.begin_nested()
         publish_text(session, "a", "from the innermost outwards")
         session.commit()
+
     with database.sync_sessions.begin() as session:
         for number in range(3):
             with session.begin_nested():
                 publish_text(session, "a", f"savepoint {number}")
+
     assert [said for _, said in database.written()] == [
         "left open",
         "from the innermost outwards",
@@ -111,6 +114,7 @@ async def test_reused_session_carries_no_events_over(database: OutboxDatabase) -
         publish_text(session, "a", "undone")
         await session.rollback()
         await session.commit()
+
     assert database.written() == [("a", "first"), ("a", "second")]
 
 
@@ -125,9 +129,11 @@ async def test_retried_commit_writes_events_once(database: OutboxDatabase) -> No
                 raise refusals.pop()
 
         event.listen(session, "before_commit", refuse)
+
         with pytest.raises(ValueError, match="not yet"):
             session.commit()
         session.commit()
+
     assert database.written() == [("a", "once")]
 
 
@@ -226,5 +232,6 @@ def test_requests_that_update_one_row_do_not_deadlock_on_its_key(postgres_databa
         eventually_blocking(lambda: _waiting(database) == 1, what="the second request waits for the row")
         first.commit()
         committing.result(30)
+
     assert [said for _, said in database.written()] == ["paid", "changed", "shipped", "changed"]
     database.sync_engine.dispose()

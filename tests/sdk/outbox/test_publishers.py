@@ -99,6 +99,7 @@ async def test_nats_headers_describe_the_event(nats_broker: NatsBroker) -> None:
     sent = event(1)
     await nats_broker.publisher.publish(sent)
     (message,) = await nats_broker.messages()
+
     assert message.headers == {
         "Nats-Msg-Id": sent.event_id,
         "content-type": "text/plain",
@@ -115,17 +116,21 @@ async def test_nats_stream_errors_fail_only_one_event(nats_broker: NatsBroker) -
     with pytest.raises(PublishError, match="No stream matches subject 'elsewhere'") as refusal:
         await nats_broker.publisher.publish(event(1, topic="elsewhere"))
     assert not isinstance(refusal.value, PublisherUnavailableError)
+
     with pytest.raises(PublishError, match="maximum bytes exceeded") as refusal:
         await nats_broker.publisher.publish(event(1, topic="full.placed"))
     assert not isinstance(refusal.value, PublisherUnavailableError)
+
     async with NatsPublisher([nats_broker.server.url], stream="other") as strict:
         with pytest.raises(PublishError, match="expected stream does not match"):
             await strict.publish(event(1))
     with pytest.raises(PublishError, match="max_payload"):
         await nats_broker.publisher.publish(replace(event(1), payload=bytes(2_000_000)))
+
     with pytest.raises(PublishError, match="max_payload") as refusal:
         await nats_broker.publisher.publish(replace(event(1), payload=bytes(1_048_576 - 100)))
     assert not isinstance(refusal.value, PublisherUnavailableError)
+
     await nats_broker.publisher.publish(event(2))
     assert await nats_broker.arrived() == [("orders.placed", b"2")]
 
@@ -162,6 +167,7 @@ async def test_delivery_survives_a_nats_crash(nats_broker: NatsBroker, tmp_path:
             await database.publish(key, f"{key}20", topic=f"orders.{key}")
         await nats_broker.restart()
         await database.until(lambda: database.written() == [], what="all are delivered", bound_s=20)
+
     arrived = [(topic, payload_text(payload)) for topic, payload in await nats_broker.arrived()]
     for key in ("a", "b", "c"):
         assert [said for topic, said in arrived if topic == f"orders.{key}"] == [f"{key}{turn}" for turn in range(21)]

@@ -58,6 +58,7 @@ async def test_an_event_arrives_as_it_was_published(database: OutboxDatabase) ->
     )
     async with database.relay(publisher, QUICK):
         (event,) = await publisher.received(1)
+
     assert event.event_id == event_id
     assert event.topic == "orders.placed"
     assert event.key == "order-1"
@@ -83,6 +84,7 @@ async def test_failing_key_blocks_no_other(database: OutboxDatabase) -> None:
     """O4: a refused event blocks only its own key. After recovery, all events arrive in order."""
     publisher = MemoryPublisher()
     publisher.faults["a"] = PublishError("no such topic")
+
     await database.publish("a", "a1", "a2")
     await database.publish("b", "b1", "b2")
     async with database.relay(publisher, QUICK):
@@ -91,11 +93,13 @@ async def test_failing_key_blocks_no_other(database: OutboxDatabase) -> None:
         await database.publish("b", "b3")
         await publisher.received(3)
         assert texts(publisher.events) == ["b1", "b2", "b3"]
+
         await database.until(
             lambda: database.written() == [("a", "a1"), ("a", "a2")], what="what is delivered is deleted"
         )
         del publisher.faults["a"]
         await publisher.received(5)
+
     assert texts(publisher.events, "a") == ["a1", "a2"]
 
 
@@ -212,6 +216,7 @@ async def test_broker_outage_counts_no_attempts(database: OutboxDatabase, caplog
     """O2, O4: while the broker can't be reached everything waits, uncounted; back again, it gets all of it in order."""
     publisher = MemoryPublisher()
     publisher.faults["*"] = PublisherUnavailableError("connection refused")
+
     for key in ("a", "b"):
         await database.publish(key, f"{key}1", f"{key}2")
     async with database.relay(publisher, QUICK):
@@ -219,6 +224,7 @@ async def test_broker_outage_counts_no_attempts(database: OutboxDatabase, caplog
         assert database.refusals() == 0
         publisher.faults.clear()
         await publisher.received(4)
+
     assert texts(publisher.events, "a") == ["a1", "a2"]
     assert texts(publisher.events, "b") == ["b1", "b2"]
 
@@ -238,6 +244,7 @@ async def test_only_one_relay_delivers(database: OutboxDatabase) -> None:
                 await database.publish(key, f"{key}{turn}")
         await publisher.received(20)
         await database.until(lambda: database.written() == [], what="what is delivered is deleted")
+
     assert len(publisher.deliveries) == 20
     for key in ("a", "b"):
         assert texts(publisher.events, key) == [f"{key}{turn}" for turn in range(10)]
@@ -265,6 +272,7 @@ async def test_relay_stops_when_it_loses_the_lease(database: OutboxDatabase, cap
         await publisher.cancelled.wait()
         publisher.released.set()
         await database.publish("b", "b1")
+
     assert publisher.deliveries == []
     assert len(database.written()) == 3
 
@@ -294,6 +302,7 @@ async def test_relay_survives_database_errors(database: OutboxDatabase, caplog: 
         await eventually(lambda: "Cannot read" in caplog.text, what="its turn ended")
         await database.alter(text("ALTER TABLE elsewhere RENAME TO amends_outbox"))
         await database.until(lambda: database.written() == [], what="what is delivered is deleted")
+
     assert texts(publisher.events) == ["a1", "a2"]
     assert texts(publisher.deliveries)[:1] == ["a1"]
     assert texts(publisher.deliveries).count("a1") == 1, "what was delivered is remembered"
@@ -328,6 +337,7 @@ async def test_keys_in_backoff_are_limited(database: OutboxDatabase) -> None:
         await database.publish("d", "d1")
         renewed = database.seen("UPDATE amends_outbox_relay")
         await eventually(lambda: database.seen("UPDATE amends_outbox_relay") >= renewed + 2, what="its turn goes on")
+
     assert publisher.deliveries == []
     assert len(database.written()) == 4
 

@@ -37,6 +37,7 @@ async def test_only_committed_starts_run_and_each_runs_once(tmp_path, sync):
             outbox.start_saga(*start, saga_id="kept", metadata={"x-tenant": "acme"}, session=session)
         outbox.publish("placed", "kept", b"{}", content_type="application/json", session=session)
         session.commit()
+
     broker = outbox.MemoryPublisher()
     async with outbox.Relay(sessions, broker):
         await eventually(lambda: "Pass client=" in str(errors()), what="a relay without a client keeps the start")
@@ -44,12 +45,15 @@ async def test_only_committed_starts_run_and_each_runs_once(tmp_path, sync):
         server = ParticipantServer("bank", coordinator=node.address)
         blocking = SyncSagaClient(node.address)
         server.add(bank)
+
         async with server, outbox.Relay(sessions, broker, client=blocking if sync else node.client):
             await eventually(lambda: not errors(), what="the outbox is empty")
             assert await node.client.handle(payment(), "kept").wait() == Committed("kept", None)
+
         await asyncio.to_thread(blocking.close)
         with pytest.raises(SagaNotFoundError):
             await node.client.get("dropped")
+
     assert [event.topic for event in await broker.received(1)] == ["placed"]
     assert calls == [("charge", "acme")]
 

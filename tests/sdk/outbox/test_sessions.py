@@ -79,6 +79,7 @@ async def test_schema_translate_map_moves_every_statement(postgres_database, cas
     moved = {"schema_translate_map": {None: "Tenant a"}}
     database = OutboxDatabase(url_for_case(postgres_database, case), threaded=case.endswith("-sync"))
     outbox.TABLES.drop_all(database.sync_engine)
+
     await database.alter(CreateSchema("Tenant a"))
     outbox.TABLES.create_all(database.sync_engine.execution_options(**moved))
     engine = database.engine
@@ -86,6 +87,7 @@ async def test_schema_translate_map_moves_every_statement(postgres_database, cas
         engine = engine.execution_options(**moved)
     else:
         event.listen(TenantSession, "do_orm_execute", lambda state: state.update_execution_options(**moved))
+
     await check_delivery(database, sessions_of(database, TenantSession, bind=engine))
     await database.close()
 

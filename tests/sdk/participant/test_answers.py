@@ -122,6 +122,7 @@ async def test_unexpected_exception_is_logged_and_masked(caplog: pytest.LogCaptu
     assert answer.code == grpc.StatusCode.UNKNOWN
     assert answer.text == text
     assert answer.trailers == {}
+
     ours = [record for record in caplog.records if record.name == "amends.participant"]
     (record,) = [record for record in ours if record.levelno >= logging.ERROR]
     assert record.exc_info is not None
@@ -213,8 +214,10 @@ async def test_a_deadline_cancels_the_handler() -> None:
             answer = await reserve(channel, as_step(), timeout_s=timeout_s)
             if any(left_s):
                 break
+
         async with asyncio.timeout(10):
             await cancelled.wait()
+
     assert 0 < max(left_s) < timeout_s + 0.5  # gRPC rounds it up on the wire
     assert answer.code is grpc.StatusCode.DEADLINE_EXCEEDED
 
@@ -255,6 +258,7 @@ async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> No
         assert answer.code == grpc.StatusCode.UNIMPLEMENTED
         assert runs == []
         assert problem in answer.text
+
     assert any("incomplete or malformed" in record.getMessage() for record in caplog.records)
 
 
@@ -274,6 +278,7 @@ async def test_call_over_capacity_is_not_executed() -> None:
         full = await reserve(channel, as_step("order-2"))
         go_on.set()
         after = [(await first).code, (await reserve(channel, as_step("order-2"))).code]
+
     assert full.code == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert full.trailers["amends-executed"] == "no"
     assert full.trailers["amends-full"] == "capacity"

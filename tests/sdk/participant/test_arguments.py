@@ -59,9 +59,11 @@ async def test_strings_timedelta_ipv6_and_iterator_are_accepted():
         interceptors=iter([Recording()]),
     )
     server.add(Inventory())
+
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
         assert server.address == f"[::1]:{server.port}"
         await channel.unary_unary(f"/{RESERVE}")(b"", metadata=as_step())
+
     assert intercepted == [f"/{RESERVE}"]
 
 

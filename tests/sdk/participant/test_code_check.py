@@ -258,10 +258,12 @@ async def test_validators_are_compared_with_the_code_that_ran():
         registry = RegistryServiceStub(channel)
         instance = {"instance_id": "first", "address": address}
         request = RegisterParticipantRequest(name="till", instance=instance, **described(first))
+
         await registry.RegisterParticipant(first.renamed(request, code.__name__))
         await registry.DeregisterParticipant(DeregisterParticipantRequest(name="till", instance_id="first"))
         async with serving(address, code), serving(address, other.module, "other"):
             await start_and_charge(client, code.saga, code.Order())
+
         for checked, expected in ((edited, []), (first, ["Line"])):
             request = checked.renamed(ListIncompatibilitiesRequest(**described(checked, other)), code.__name__)
             assert [

@@ -43,6 +43,7 @@ ACTION = {key: value for key, value in COMPENSATION.items() if "action" not in k
 def test_metadata_becomes_a_step() -> None:
     """S2."""
     step = StepContext.from_metadata(COMPENSATION.items(), time_remaining=lambda: 1.5)
+
     assert step == StepContext.from_metadata(COMPENSATION.items())
     assert step.saga_id == "order-1"
     assert step.step == "reserve"

@@ -164,11 +164,13 @@ async def test_interceptors_see_every_call_as_in_any_server() -> None:
 
     counting = Counting()
     word = ("authorization", "Bearer word")
+
     async with intercepted(Authenticating(), counting, behaviour=behaviour) as channel:
         denied = await reserve(channel, as_step("order-1"), sku="stolen")
         passed = await reserve(channel, (*as_step("order-1"), word), sku="ten")
         refused = await reserve(channel, (*as_step("order-2"), word), sku="none")
         assert await health_of(channel, "") == "SERVING"
+
     assert [denied.code, passed.code, refused.code] == [
         grpc.StatusCode.UNAUTHENTICATED,
         OK,
@@ -189,6 +191,7 @@ async def test_interceptor_exception_is_masked(around: bool, caplog: pytest.LogC
             answer = await reserve(channel, as_step())
         async with intercepted(Failing(lambda: Rejected("not for you"), around=around)) as channel:
             refused = await reserve(channel, as_step())
+
     assert answer.code == UNKNOWN
     assert SECRET not in answer.text
     assert RESERVE in answer.text
@@ -235,6 +238,7 @@ async def test_stream_exceptions_are_masked_and_rejections_sent() -> None:
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 _ = [answer async for answer in talk(iter((b"",)), timeout=30)]
         ends.append((caught.value.code(), caught.value.details() or ""))
+
     assert ends[0] == (grpc.StatusCode.FAILED_PRECONDITION, "not for you")
     assert ends[1][0] == UNKNOWN
     assert SECRET not in ends[1][1]

@@ -35,6 +35,7 @@ async def test_another_request_under_a_key_does_not_run() -> None:
         again = await reserve(channel, as_step(amends_attempt="3"), sku="ten")
         elsewhere = await reserve(channel, as_step(amends_ledger="staging"), sku="ninety-nine")
         plain = await reserve(channel, (), sku="ninety-nine")
+
     assert [answer.code for answer in (first, other, again, elsewhere, plain)] == [OK, ABORTED, OK, OK, OK]
     assert "was used for another request" in other.text
     assert "amends-executed" not in other.trailers, "it proves nothing about the call that ran"
@@ -88,10 +89,12 @@ async def test_duplicate_waits_for_cancelled_handler_to_finish() -> None:
         first.cancel()
         with pytest.raises(asyncio.CancelledError):
             await first
+
         copy = asyncio.create_task(reserve(channel, as_step(amends_attempt="2")))
         too_late = await reserve(channel, as_step(amends_attempt="3"), timeout_s=0.2)
         goes_on.set()
         assert (await copy).code is OK
+
     assert too_late.code in {ABORTED, grpc.StatusCode.DEADLINE_EXCEEDED}
     # The server's deadline passes a little after the client's, so the third call may still run.
     assert events[:2] == ["the first ends", "the copy begins"]
@@ -153,8 +156,10 @@ async def test_key_memory_evicts_oldest_finished_keys() -> None:
     for saga_id in ("runs", "b", "c"):
         with pytest.raises(KeyInUseError, match="another request"):
             await begin_on_loop(memory, step(saga_id), b"ninety-nine")
+
     with pytest.raises(KeyInUseError, match="another request"):
         await begin_on_loop(memory, step("c"), b"ten", f"{RESERVE}Again")
+
     copy = asyncio.create_task(begin_on_loop(memory, step("runs")))
     await asyncio.sleep(0)
     memory.end(step("runs"))
@@ -170,8 +175,10 @@ def test_keys_are_tracked_with_any_hash_width(
     memory = KeyMemory()
     first = step("order-1")
     assert isinstance(first.ledger_key, int if known_as is hash else tuple)
+
     begin(memory, first)
     assert memory.begin(undo("order-1"), RESERVE, b"ten") is not None  # it waits for its action
+
     memory.end(first)
     begin(memory, step("order-2"), b"eleven")
     with pytest.raises(KeyInUseError):

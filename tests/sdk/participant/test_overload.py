@@ -327,7 +327,9 @@ async def test_compensations_go_first_within_a_steps_concurrency(serving):
         while (await first.get()).state != saga_pb2.Saga.STATE_COMPENSATING:
             await pause()
         rolling_back.set()
+
         assert [type(await each.wait()) for each in (first, *others)] == [Compensated, *[Committed] * 14]
+
     assert Counter(calls) == {"hold": 15, "release": 1}
     assert calls[-1] == "hold"
 
@@ -388,10 +390,12 @@ async def test_stop_leaves_queued_calls_unsent(tmp_path):
     saga = saga_of(pivot=pay)
     url = ledger_file(tmp_path / "ledger.db")
     is_slow = True
+
     async with amends.embedded(url, services=[service], threads=1) as client:
         handles = await asyncio.gather(*(client.start(saga, Job(number)) for number in range(40)))
         started.set()
     assert len(runs) < 40
+
     is_slow = False
     async with amends.embedded(url, services=[service]) as client:
         assert {type(await client.handle(saga, each.saga_id).wait()) for each in handles} == {Compensated}

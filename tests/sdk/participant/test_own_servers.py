@@ -105,6 +105,7 @@ async def test_own_servers_answer_as_participant_server_does(end: End) -> None:
         in_thread = await reserve(channel, metadata)
     async with own_sync_server(plain) as channel:
         synchronous = await reserve(channel, metadata)
+
     assert [on_loop, in_thread, synchronous] == [await answer_of(asynchronous, metadata)] * 3
     assert synchronous == await answer_of_plain(plain)
 
@@ -140,6 +141,7 @@ async def test_step_without_deadline_can_wait() -> None:
             go_on.set()
             answers = list(await asyncio.gather(first, copy))
         assert answers == [Answer(OK, "", {}, ReserveResponse(reservation_id="None").SerializeToString())] * 2
+
     engine.dispose()
 
 
@@ -203,13 +205,16 @@ async def test_sync_server_enforces_keys_and_capacity() -> None:
     async with own_sync_server(behaviour, interceptor) as channel:
         first = asyncio.create_task(reserve(channel, as_step()))
         assert await asyncio.to_thread(began.wait, LONG_S)
+
         other = await reserve(channel, as_step(amends_attempt="2"), sku="another")
         copy = await reserve(channel, as_step(amends_attempt="3"), timeout_s=0.2)
         assert not await asyncio.to_thread(interceptor.wait_idle, 0)
+
         goes_on.set()
         assert (await first).code == OK
         assert other.code == ABORTED
         assert await asyncio.to_thread(interceptor.wait_idle, LONG_S)
+
     assert copy.code in {ABORTED, grpc.StatusCode.DEADLINE_EXCEEDED}
     assert ran[:2] == ["1 begins", "1 ends"]  # a call cancelled at that moment may still run afterwards
 
@@ -265,15 +270,18 @@ async def test_announcer_registers_servicers_or_service_names() -> None:
                 capacity=number,
                 **what,  # type: ignore[arg-type] # one kind of argument each
             )
+
             async with announcer, asyncio.timeout(LONG_S):
                 await announcer.announced()
                 told = await registry.next_registered()
+
             assert told.name == "inventory"
             assert list(told.services) == [SERVICE]
             assert told.instance.address == "127.0.0.1:7101"
             assert told.instance.capacity == number
             assert told.descriptors.file[-1].name == "shop/inventory/v1/inventory.proto"
             assert (await registry.next_deregistered()).instance_id == told.instance.instance_id
+
             with pytest.raises(NotStartedError):
                 await announcer.announced()
 

@@ -48,9 +48,11 @@ async def test_registers_services_and_deregisters_on_stop() -> None:
             assert instance.instance_id == server.instance_id
             assert instance.address == f"127.0.0.1:{server.port}"
             assert instance.capacity == 7
+
             names = [file.name for file in announced.descriptors.file]
             assert names[-2:] == ["amends/v1/annotations.proto", "shop/inventory/v1/inventory.proto"]
             assert registry.deregistered.empty()
+
         gone = await registry.next_deregistered()
         assert gone.name == "inventory"
         assert gone.instance_id == instance.instance_id
@@ -96,12 +98,14 @@ async def test_registers_with_a_coordinator_that_starts_later(caplog: pytest.Log
     """L1: the failure is logged once, not per attempt."""
     port = free_port()
     registry = Registry()
+
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with inventory(port) as server:
             await eventually(lambda: "is not announced" in caplog.text, what="a line that says so")
             async with serving_registry(registry, port=port), asyncio.timeout(10):
                 await server.announced()
                 await registry.next_registered()
+
     lines = [record.getMessage() for record in caplog.records if "announced" in record.getMessage()]
     assert len(lines) == 2
     assert "is not announced" in lines[0]
@@ -112,15 +116,18 @@ async def test_lost_connection_triggers_early_renewal(caplog: pytest.LogCaptureF
     """L1."""
     before = Registry()
     after = Registry()
+
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with serving_registry(before) as port:
             server = inventory(port)
             await server.start()
             announced = await before.next_registered()
+
         async with serving_registry(after, port=port):
             again = await after.next_registered()
             await server.stop()
             assert (await after.next_deregistered()).instance_id == announced.instance.instance_id
+
     assert again == announced
     assert len([record for record in caplog.records if "announced" in record.getMessage()]) <= 3
 

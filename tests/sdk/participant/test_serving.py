@@ -63,6 +63,7 @@ async def test_lifecycle_misuse_is_an_error() -> None:
         _ = server.port
     with pytest.raises(InvalidParticipantError, match=r"add\(\) a servicer first"):
         await server.start()
+
     server.add(Inventory())
     await server.stop()
     async with server:
@@ -70,6 +71,7 @@ async def test_lifecycle_misuse_is_an_error() -> None:
             server.add(Inventory())
         with pytest.raises(InvalidParticipantError, match="running"):
             await server.start()
+
         await server.stop()
         await server.stop()
 
@@ -89,6 +91,7 @@ async def test_stop_finishes_running_calls_before_deregistering() -> None:
         server = ParticipantServer("inventory", coordinator=f"127.0.0.1:{port}", stop_grace_s=10)
         server.add(Inventory(behaviour))
         serving = asyncio.create_task(server.serve())
+
         await registry.next_registered()
         async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
             call = asyncio.ensure_future(_reserve(channel))
@@ -96,8 +99,10 @@ async def test_stop_finishes_running_calls_before_deregistering() -> None:
             stopping = asyncio.create_task(server.stop())
             await _refused(channel)
             assert registry.deregistered.empty()
+
             go_on.set()
             assert (await call).reservation_id == "r-1"
+
         await stopping
         await serving
         assert not registry.deregistered.empty()
@@ -147,12 +152,14 @@ async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0.1)
     server.add(Inventory(behaviour))
+
     async with asyncio.timeout(20):
         await server.start()
         async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
             call = asyncio.ensure_future(_reserve(channel))
             await begun.wait()
             await server.stop()
+
             assert cleaned_up.is_set()
             with pytest.raises(grpc.aio.AioRpcError):
                 await call
@@ -170,6 +177,7 @@ async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(SyncInventory(behaviour))
+
     async with asyncio.timeout(20):
         await server.start()
         async with grpc.aio.insecure_channel(server.address) as channel:
@@ -178,7 +186,9 @@ async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture
             await server.stop()
             with pytest.raises(grpc.aio.AioRpcError):
                 await call
+
         go_on.set()
+
     assert "stops with 1 calls that did not end" in caplog.text
 
 
@@ -211,17 +221,21 @@ async def test_a_signal_ends_a_process_cleanly(number: signal.Signals) -> None:
         async with grpc.aio.insecure_channel(instance.address) as channel:
             states = _watched(channel)
             assert await anext(states) == "SERVING"
+
             call = asyncio.ensure_future(_reserve(channel))
             assert process.stdout is not None
             assert process.stdin is not None
+
             await process.stdout.readuntil(b"reserving")
             in_thread = asyncio.ensure_future(_release(channel))
             await process.stdout.readuntil(b"releasing")
             process.send_signal(number)
             assert [state async for state in states] == ["NOT_SERVING"]
+
             process.stdin.write(b"go on\ngo on\n")
             assert (await call).reservation_id == "r-1"
             assert await in_thread == ReleaseResponse()
+
         output, errors = await process.communicate()
         assert process.returncode == 0
         assert errors == b""

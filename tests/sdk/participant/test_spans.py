@@ -65,6 +65,7 @@ async def test_span_is_current_and_child_of_the_attempt(exported: InMemorySpanEx
 
     await answer_of(behaviour, TRACED)
     span = the_span(exported)
+
     assert span.context is not None
     assert span.parent is not None
     assert span.context.trace_id == int(TRACE_ID, 16)

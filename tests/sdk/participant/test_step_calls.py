@@ -63,8 +63,10 @@ def test_unserializable_response_is_masked(caplog: pytest.LogCaptureFixture) -> 
     request_type, response_type = (
         message_factory.GetMessageClass(pool.FindMessageTypeByName(f"old.{name}")) for name in ("Ask", "Told")
     )
+
     with caplog.at_level(logging.ERROR, "amends.participant"):
         verdict = answer_of(response_type(), request_type)
+
     assert isinstance(verdict, Refusal)
     assert verdict.code == grpc.StatusCode.INTERNAL
     assert "secret_number" not in verdict.text

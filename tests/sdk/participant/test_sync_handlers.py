@@ -189,12 +189,15 @@ async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
     async with serving_servicer(SyncInventory(behaviour), capacity=1) as channel:
         first = asyncio.create_task(reserve(channel, as_step()))
         assert await asyncio.to_thread(began.wait, LONG_S)
+
         await given_up(first)
         assert await asyncio.to_thread(told.wait, LONG_S)
+
         other = await reserve(channel, as_step("order-2"))
         goes_on.set()
         await eventually(lambda: bool(active), what="the thread's end")
         again = await _until_it_is_taken(channel)
+
     assert other.text == "inventory has reached its limit for capacity"
     assert again.code == OK
     assert active == [False, True]
@@ -223,21 +226,26 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, threads=1)
     server.add(SyncInventory(behaviour))
+
     async with server, grpc.aio.insecure_channel(server.address) as channel:
         first = asyncio.create_task(reserve(channel, as_step(), sku="first"))
         assert await asyncio.to_thread(began.wait, LONG_S)
+
         for timeout_s in (0.2, *GROWING_TIMEOUTS_S):
             never_begun = await reserve(channel, as_step("order-2"), sku="never begun", timeout_s=timeout_s)
             if never_begun.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
                 break
+
         running = server._running  # pyright: ignore[reportPrivateUsage] # only it knows when the call is over there
         assert running is not None
+
         await eventually(lambda: running.in_flight.count == 1, what="the end of the call that was given up")
         goes_on.set()
         assert (await first).code is OK
         assert (await reserve(channel, as_step("order-3"), sku="next")).code is OK
         assert never_begun.trailers["amends-executed"] == "no"
         assert never_begun.trailers["amends-full"] == "threads"
+
     assert ran == ["first", "next"]
 
 
@@ -295,6 +303,7 @@ async def test_commit_survives_cancellation_and_shutdown() -> None:
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(Inventory(behaviour))
+
     async with asyncio.timeout(LONG_S), server, grpc.aio.insecure_channel(server.address) as channel:
         call = asyncio.create_task(reserve(channel, as_step()))
         await guard.commits.wait()
@@ -303,6 +312,7 @@ async def test_commit_survives_cancellation_and_shutdown() -> None:
         await asyncio.sleep(0)
         guard.may_end.set()
         await stopping
+
     assert guard.committed
 
 

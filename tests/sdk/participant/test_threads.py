@@ -44,14 +44,17 @@ async def test_cancellation_propagates_after_thread_ends() -> None:
     threads = HandlerThreads(1)
     running = asyncio.create_task(threads.run(course(), abandoned=lambda: abandoned.append(True)))
     assert await asyncio.to_thread(begun.wait, BOUND_S)
+
     for _ in range(2):
         running.cancel()
         await asyncio.sleep(0)
     assert not running.done()
     assert abandoned == [True]
+
     goes_on.set()
     with pytest.raises(asyncio.CancelledError):
         await running
+
     threads.close()
     with pytest.raises(RuntimeError, match="after shutdown"):
         await threads.run(course(), abandoned=lambda: None)

@@ -128,12 +128,14 @@ async def test_cancelled_handler_and_call_without_deadline_are_not_named(caplog,
         send = InventoryServiceStub(channel).Reserve
         unlimited = send(ReserveRequest(sku="unlimited"), metadata=as_step("unlimited"))
         assert await time_out(channel, began) is grpc.StatusCode.DEADLINE_EXCEEDED
+
         await eventually(lambda: running == ["unlimited"], what="the handler with a deadline is cancelled")
         await whole_check()
         monkeypatch.setattr(watchdog, "GRACE_S", -2 * BOUND_S)  # Every call that is still watched is overdue.
         await whole_check()
         may_return.set()
         await unlimited
+
     assert not warnings(caplog)
 
 
@@ -157,6 +159,7 @@ def test_sync_server_reports_each_call_once_and_then_ends_the_thread(caplog, mon
     add_InventoryServiceServicer_to_server(SyncInventory(reserve), server)
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
+
     try:
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
             send = InventoryServiceStub(channel).Reserve.future
@@ -167,8 +170,10 @@ def test_sync_server_reports_each_call_once_and_then_ends_the_thread(caplog, mon
             first_check.set()
             thread.join(BOUND_S)  # The handlers still run, but none is reported twice.
             may_return.set()
+
             assert {call.code() for call in calls} == {grpc.StatusCode.OK}
     finally:
         server.stop(None)
+
     assert len(warnings(caplog)) == call_count
     assert not thread.is_alive()

@@ -72,6 +72,7 @@ def test_call_site_identifies_the_call() -> None:
         await run_with_fault(Steps(), Watching(), steps("a"))
 
     run(main)
+
     assert sites == [
         CallSite(
             saga_id="s-1",

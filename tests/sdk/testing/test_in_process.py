@@ -207,9 +207,11 @@ async def test_cancelled_caller_cancels_its_handler() -> None:
     method: BytesMethod = participant.described().channel.unary_unary(DO)
     call = method(b"", metadata=grpc.aio.Metadata(*STEP))
     calling = asyncio.ensure_future(call)
+
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     calling.cancel()
     async with asyncio.timeout(10):
         await cancelled.wait()
+
     assert calling.cancelled()

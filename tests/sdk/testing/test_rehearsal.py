@@ -100,6 +100,7 @@ def test_handlers_get_what_a_coordinator_sends() -> None:
 
     run(main)
     assert [time_s for time_s, _ in seen] == [2.0, 2.0]
+
     action, _, undoing = servicer.seen
     assert action.key == "s-1/a/action"
     assert action.attempt == 1
@@ -265,10 +266,12 @@ def test_client_supports_the_sdk_operations() -> None:
             with pytest.raises(WaitTimeoutError):
                 await handle.wait(timedelta(seconds=1))
             assert [saga.saga_id async for saga in client.list(labels={"of": "test"})] == ["s-1"]
+
             await handle.abort("changed my mind")
             states = [saga.state async for saga in handle.watch()]
             assert states[-1] == saga_pb2.Saga.STATE_COMPENSATED
             assert isinstance(await handle.wait(), Compensated)
+
             await rehearsal.run(with_a_pivot(), INPUT, saga_id="s-2")
             with pytest.raises(PastPointOfNoReturnError):
                 await client.abort("s-2")

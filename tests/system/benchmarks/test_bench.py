@@ -54,10 +54,12 @@ def test_missing_peer_is_reported_as_missing():
         postgres_stream=[Measured(6, 6, 1)], postgres_client_driven=[Measured(4, 4, 2)], dbos=[Measured(2, 2, 3)]
     )
     figures = bench_peers.report(rounds, rounds, 64)
+
     assert figures["ratio_vs_dbos"] == 3
     assert figures["ratio_vs_restate"] == "missing"
     assert figures["ratio_client_driven_vs_dbos"] == 2
     assert figures["latency_client_driven_vs_dbos"] == pytest.approx(2 / 3)
+
     saved = report.parse(lines_of(figures))
     page = report.render(report.PAGE.read_text(), saved, saved, saved, saved)
     assert "| amends, PostgreSQL, call streams | 6.00 | 1.00 |" in page

@@ -135,6 +135,7 @@ async def test_released_coordinator_never_runs_beside_new_nodes(release, postgre
             await open_server(url)
         with pytest.raises(LedgerLockedError):
             upgrade(url)
+
         await old.kill()
         upgrade(url)
         new, _ = await open_server(url)
@@ -142,6 +143,7 @@ async def test_released_coordinator_never_runs_beside_new_nodes(release, postgre
             await old.start()
     finally:
         await old.kill()
+
     assert ask(url, "SELECT fenced FROM node ORDER BY started_time") == [(True,), (False,)]
     await assert_round_trip(new)
     await new.close()

@@ -90,11 +90,13 @@ async def test_a_rerun_waits_for_the_end_of_the_upgrade(old, postgres_database, 
     late = Saga("late", input=Order, timeout=timedelta(seconds=60))
     late.sleep("nap", timedelta(seconds=30))
     request = RerunSagaRequest(saga_id="s", reason="test")
+
     await old.start()
     async with SagaClient(old.address) as client:
         handle = await client.start(late, Order(), saga_id="s")
         await handle.abort("test")
         assert isinstance(await handle.wait(BOUND), Compensated)
+
     async with (
         in_process_coordinator(tmp_path, ledger_url=postgres_database) as new,
         grpc.aio.insecure_channel(new.address) as channel,
@@ -104,6 +106,7 @@ async def test_a_rerun_waits_for_the_end_of_the_upgrade(old, postgres_database, 
             await operator.RerunSaga(request)
         assert await old.stop() == 0
         assert (await operator.RerunSaga(request)).started
+
     assert ask(postgres_database, "SELECT format FROM saga WHERE id = 's~re-run'") == [(7,)]
 
 
@@ -117,9 +120,11 @@ async def test_registration_waits_for_the_end_of_the_upgrade(old, postgres_datab
                 await new.client.start(saga, Order())
             assert refusal.value.reason == "NODE_TOO_OLD"
             assert refusal.value.status_code == grpc.StatusCode.FAILED_PRECONDITION
+
         await new.client.start(plain, Order())
         assert ask(postgres_database, "SELECT name FROM saga_definition") == [("plain",)]
         assert await old.stop() == 0
+
         for saga in (locking, patient):
             handle = await new.client.start(saga, Order())
             await handle.signal("approval", YES)
@@ -140,6 +145,7 @@ async def test_outbox_keeps_a_refused_start_until_a_killed_node_is_fenced(old, p
         outbox.start_saga(locking, Order(), saga_id="s", session=session)
     await old.start()
     options = outbox.RelayOptions(maximum_delay=timedelta(seconds=1))
+
     async with (
         in_process_coordinator(tmp_path, ledger_url=postgres_database) as new,
         outbox.Relay(sessions, client=new.client, options=options),
@@ -149,6 +155,7 @@ async def test_outbox_keeps_a_refused_start_until_a_killed_node_is_fenced(old, p
         await eventually(lambda: not errors(), what="the outbox is empty")
         await new.client.signal("s", "approval", YES)
         await new.client.handle(locking, "s").result(BOUND)
+
     engine.dispose()
 
 
@@ -158,13 +165,16 @@ async def test_embedded_coordinator_starts_beside_an_old_worker(fifth_release, p
     command = sys.executable, "-c", OLD_WORKER, postgres_database
     environment = os.environ | {"PYTHONPATH": python_path(fifth_release)}
     pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
+
     async with spawn_async(*command, env=environment, **pipes) as worker:
         assert await worker.stdout.readline() == b"started\n"
         async with amends.embedded(postgres_database, services=[]) as client:
             with pytest.raises(CoordinatorError, match="NODE_TOO_OLD"):
                 await client.start(locking, Order(), saga_id="s")
+
             worker.stdin.close()
             assert await worker.wait() == 0
+
             handle = await client.start(locking, Order(), saga_id="s")
             await handle.signal("approval", YES)
             await handle.result(BOUND)

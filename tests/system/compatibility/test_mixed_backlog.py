@@ -99,6 +99,7 @@ async def test_mixed_cluster_drains_a_backlog(nodes, starters, ending):
     """S2, S13: every saga commits. Only a kill repeats a call, with the same key and after an unknown attempt."""
     workers = Workers()
     survivor = "old" if starters == ["new"] else "new"
+
     async with AsyncExitStack() as stack:
         clients = {name: await stack.enter_async_context(SagaClient(node.address)) for name, node in nodes.items()}
         handles = []
@@ -112,15 +113,18 @@ async def test_mixed_cluster_drains_a_backlog(nodes, starters, ending):
             async with asyncio.timeout(BOUND.total_seconds() / 2):
                 while not all([await has_queued(name, backlog, workers) for name in starters]):
                     await pause(0.1)
+
         if ending == "kill":
             await nodes[starters[0]].kill()
         if ending == "stop":
             stopping = asyncio.create_task(nodes[starters[0]].stop())
         workers.proceed.set()
+
         if ending == "stop":
             assert await stopping == 0
         assert all([isinstance(await handle.wait(BOUND), Committed) for handle in handles])
         ended = [await handle.get() for handle in handles]
+
     finishers = set()
     for saga in ended:
         attempts = saga.intents[0].attempts
@@ -131,4 +135,5 @@ async def test_mixed_cluster_drains_a_backlog(nodes, starters, ending):
         assert set(keys) == {saga.intents[0].idempotency_key}
         assert len(keys) <= 1 + unknown_count, saga
         finishers |= {attempt.node[:3] for attempt in attempts if attempt.outcome == OUTCOME_SUCCEEDED}
+
     assert finishers >= ({survivor} if ending else {"old", "new"})

@@ -91,6 +91,7 @@ async def test_saga_with_a_replay_waits_for_a_current_node(old, postgres_databas
 
     saga = Saga("pay", input=Payment)
     saga.step("debit", debit(saga.input), rejected_if=lambda paid: paid.declined, retry=Retry(maximum_attempts=1))
+
     await old.start()
     server = ParticipantServer("bank", coordinator=old.address)
     server.add(bank)
@@ -100,8 +101,10 @@ async def test_saga_with_a_replay_waits_for_a_current_node(old, postgres_databas
             await new.client.start(saga, Payment(), saga_id="s")
             await replaying.wait()
             await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+
         await sweep(old)
         assert ("s",) not in ask(postgres_database, OWNED)
+
         answer.set()
         async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
             assert isinstance(await new.client.handle(saga, "s").wait(BOUND), Compensated)
@@ -154,14 +157,17 @@ async def test_older_node_neither_starts_nor_runs_a_sleep_or_a_new_wait(old, pos
             await new.client.start(waiting("control", delay_s + 2), Payment(), saga_id=control_id)
         if are_running(postgres_database, sagas):
             break
+
     async with SagaClient(old.address) as client:
         for saga in sagas:
             with pytest.raises(CoordinatorError, match="use a newer coordinator"):
                 await client.start(saga, Payment())
             with pytest.raises(CoordinatorError, match="can't be compiled"):
                 await client.start(saga.name, Payment())
+
     await sweep(old, control_id)
     assert are_running(postgres_database, sagas)
+
     async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
         for saga in sagas:
             await new.client.handle(saga, saga.name).result(BOUND)
@@ -184,20 +190,25 @@ async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_rel
     saga = Saga("built", input=Capped, built_by=Service("test.Builder"), timeout=timedelta(seconds=2))
     saga.wait_for("reply", Capped)
     await old.start()
+
     try:
         async with in_process_coordinator(tmp_path, ledger_url=postgres_database, stop_grace_s=0.1) as new:
             await new.client.start(saga, Capped(1), saga_id="s")
             await new.client.start(waiting("control", 4), Payment(), saga_id="control")
+
         async with SagaClient(old.address) as client:
             with pytest.raises(CoordinatorError, match="use a newer coordinator"):
                 await client.start(saga, Capped(1))
             with pytest.raises(CoordinatorError, match="can't be compiled"):
                 await client.start(saga.name, saga.input_type(amount=5000))
+
             with pytest.raises(CoordinatorError):
                 await client.signal("s", "reply", saga.input_type(amount=5000))
+
         await sweep(old)
     finally:
         await old.kill()
+
     async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
         assert isinstance(await new.client.handle(saga, "s").wait(BOUND), Compensated)
         assert not (await new.client.get("s")).dead_letters
@@ -226,10 +237,12 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
     step.step("charge", charge(step.input), retry=twice)
     pivot.pivot("charge", charge(pivot.input), retry=twice)
     old = coordinator(tmp_path, PYTHONPATH=python_path(third_release))
+
     await old.start()
     try:
         server = ParticipantServer("shop", coordinator=old.address)
         server.add(shop)
+
         async with server, SagaClient(old.address) as client:
             await server.announced()
             undone, _ = [await client.start(saga, Payment(), saga_id=saga.name) for saga in (step, pivot)]
@@ -239,10 +252,12 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
                     await pause()
     finally:
         await old.kill()
+
     assert isinstance(end, Compensated)
     assert end.reason == "OUTCOME_UNKNOWN"
     assert end.unproven
     assert [call for saga_id, call in calls if saga_id == "step"] == ["charge", "charge", "cancel"]
+
     (letter,) = parked.dead_letters
     assert parked.state == parked.STATE_RUNNING
     assert letter.reason == letter.REASON_OUTCOME_UNKNOWN
@@ -280,15 +295,19 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
     await asyncio.to_thread(upgrade, postgres_database)
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(third_release))
     await old.start()
+
     try:
         server = ParticipantServer("shop", coordinator=old.address)
         server.add(shop)
+
         async with server, in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
             await server.announced()
             pinned = await run({"old": old, "new": new}[first].address, "first")
             assert [await run(old.address, "old", pinned), await run(new.address, "new", pinned)] == [pinned] * 2
+
             registered = await run(new.address, "registered")
             assert (registered == pinned) == (first == "new")
+
             limits_s = [await limit_s(new.address, version) for version in (pinned, registered)]
             assert limits_s == [3_600 if first == "new" else 0, 3_600]
     finally:
@@ -301,6 +320,7 @@ async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(
     parent = Saga("parent", input=Payment)
     child.sleep("pause", timedelta(milliseconds=1))
     parent.read_only("go", child(parent.input))
+
     await migrate(ledger_url, python_path(fourth_release))
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(fourth_release))
     await old.start()
@@ -312,6 +332,7 @@ async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(
                     await anext(client.list(**filters))
     finally:
         await old.stop()
+
     await asyncio.to_thread(upgrade, ledger_url)
     async with in_process_coordinator(tmp_path, ledger_url=ledger_url) as new:
         assert [saga.saga_id async for saga in new.client.list(parent="p")] == ["p~go"]
@@ -326,6 +347,7 @@ async def test_failures_that_a_released_node_stored_can_be_filtered(sixth_releas
     late.read_only("ask", unserved(late.input))
     parent = Saga("parent", input=Payment)
     parent.read_only("go", late(parent.input))
+
     await migrate(ledger_url, python_path(sixth_release))
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(sixth_release))
     await old.start()
@@ -336,12 +358,14 @@ async def test_failures_that_a_released_node_stored_can_be_filtered(sixth_releas
             for filters in ({"given_up": True}, {"failure_step": "go"}, {"failure_reason": "DECLINED"}):
                 with pytest.raises(NotYetError, match="too old to filter"):
                     await anext(client.list(**filters))
+
         words = ["saga", "rerun", "--failure-step", "go", "--dry-run", "--reason", "r", "--coordinator", old.address]
         result = await asyncio.to_thread(CliRunner().invoke, app, words)
         assert "1 of parent, TIMED_OUT at go" in result.output
         assert "of late" not in result.output
     finally:
         await old.stop()
+
     await asyncio.to_thread(upgrade, ledger_url)
     async with in_process_coordinator(tmp_path, ledger_url=ledger_url) as new:
         assert {saga.saga_id async for saga in new.client.list(given_up=True)} == {"late", "parent", "parent~go"}

@@ -32,6 +32,7 @@ pickle.dump((event, *others, end), sys.stdout.buffer)
 def test_objects_that_a_release_put_in_a_task_queue_load(recent_release):
     environment = os.environ | {"PYTHONPATH": python_path(recent_release)}
     queued = subprocess.check_output([sys.executable, "-c", PICKLE_OBJECTS], env=environment)
+
     event, effect, options, errors, end = pickle.loads(queued)  # noqa: S301 - this test wrote it
     assert isinstance(event, Event)
     assert event.topic == "orders"

@@ -22,14 +22,17 @@ async def test_resumed_run_neither_erases_nor_doubles_an_effect(released, reques
     """S2, S4."""
     store = Store()
     tree = request.getfixturevalue("second_release") if released else CHECKOUT
+
     async with in_process_coordinator(tmp_path, abort_grace_s=0.1) as node:
         server = ParticipantServer("store", coordinator=node.address)
         server.add(store.service)
         command = (sys.executable, "-m", resumed_effects.__name__, node.address)
         environment = {**os.environ, "PYTHONPATH": python_path(tree)}
+
         async with server, spawn_async(*command, cwd=CHECKOUT, env=environment, stdout=subprocess.PIPE) as process:
             second_runs = (await process.communicate())[0].decode().splitlines()[3:]
         states = {saga.saga_id: saga.state async for saga in node.client.list()}
+
     assert second_runs == ["post repeated", "SagaCompensated", "SagaCompensationFailed"]
     assert store.undone == {"refused/wrap/action"}
     assert states == {

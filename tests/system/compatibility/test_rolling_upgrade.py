@@ -52,6 +52,8 @@ async def test_each_node_finishes_the_sagas_of_the_other(later_release, postgres
         await play("begin", new, "b")
         await play("finish", old, "b")
         await play("begin", new, "c")
+
         assert await new.stop() == 0
         await play("finish", old, "c")
+
     assert ask(postgres_database, "SELECT saga_id, reason FROM dead_letter") == []

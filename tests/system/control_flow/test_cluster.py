@@ -29,6 +29,7 @@ async def test_signal_at_another_node_during_a_fan_out_is_traced(postgres_ledger
     saga.retriable("mail", work(Job("refuse")), best_effort=True)
     saga.output(Order)(names=each.collect(lambda job: job.name))
     order = Order(names=[str(number) for number in range(ITEMS)])
+
     async with receiver() as sink:
         settings = {"ledger_url": postgres_ledger, "otlp_endpoint": f"http://{sink.address}", "connect_gate_s": 20}
         async with (
@@ -37,12 +38,14 @@ async def test_signal_at_another_node_during_a_fan_out_is_traced(postgres_ledger
         ):
             server = ParticipantServer("workshop", coordinator=first.address)
             server.add(workshop)
+
             async with server:
                 await server.announced()
                 handle = await first.client.start(saga, order, saga_id="s")
                 await second.client.signal("s", decision, Decision(approved=True))
                 assert await handle.result(timedelta(seconds=100)) == order
                 spans = await sink.trace("s", span_count=ITEMS + 6)
+
     steps = {span.name: (span["amends.step.state"], span.is_error) for span in spans if span.name.startswith("step ")}
     assert steps == {
         "step each": ("succeeded", False),
@@ -59,6 +62,7 @@ async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, 
     nap = timedelta(seconds=2)
     saga.sleep("nap", nap)
     saga.wait_for_first("reply", Value, timeout=timedelta(milliseconds=1), on_timeout="continue")
+
     async with receiver() as sink:
         settings = {"ledger_url": postgres_ledger, "otlp_endpoint": f"http://{sink.address}", "stop_grace_s": 0.1}
         async with (
@@ -71,20 +75,25 @@ async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, 
             saga.sleep("long", timedelta(minutes=30), after=())
             await second.client.start(saga, Order(), saga_id="long")
             await second.client.handle("s", "s").result(timedelta(seconds=100))
+
             with pytest.raises(NoStepResponseError, match="timed_out"):
                 await second.client.handle(saga, "long").step_response("reply", timeout=timedelta(seconds=60))
             assert [each async for each in second.client.list(stalled_for=timedelta(milliseconds=1))] == []
+
             request = GetSagaStatisticsRequest(start_time=Timestamp(seconds=1), end_time=Timestamp(seconds=2))
             (row,) = (await OperatorServiceStub(second.channel).GetSagaStatistics(request)).definitions
             assert row.running_count == 1
             assert row.sleeping_count == 1
+
             page = (await browser.get("/sagas/long")).text
             assert "Sleeping in step long" in page
             assert "signal?step=long" not in page
             assert 'data-state="SLEEPING"' in (await browser.get("/sagas")).text
             assert "Set exactly one of" in (await browser.get("/sagas/long/signal?step=reply")).text
+
             slept = (await second.client.get("s")).intents[0]
             assert slept.update_time.ToDatetime() - slept.create_time.ToDatetime() >= nap
             spans = await sink.trace("s", span_count=3)
+
     steps = {span.name: (span["amends.step.state"], span.is_error) for span in spans if span.name != "saga s"}
     assert steps == {"sleep nap": ("succeeded", False), "step reply": ("timed_out", False)}

@@ -77,6 +77,7 @@ async def test_one_answer_selects_its_branch_even_if_it_is_false(rehearsal, kind
         with pytest.raises(SignalConflictError):
             await handle.signal("reply", kind(string_value="too late"))
         assert await handle.result() == Answer("" if name == "string_value" else None)
+
     assert log.done == list(FALSY)
 
 
@@ -109,11 +110,14 @@ async def test_wait_past_the_pivot_continues_and_refuses_a_late_signal(rehearsal
     review = saga.wait_for("review", Decision, timeout=MINUTE, on_timeout="continue")
     saga.retriable("remind", work(Job("remind")), when=not_(is_set(review.response)))
     saga.sleep("linger", timedelta(milliseconds=500))
+
     handle = await rehearsal.client.start(saga, Order())
     await asyncio.sleep(62.5)  # The timeout has passed, and the sweeper has not loaded the saga yet.
     assert states(await handle.get())["review"] == "WAITING"
+
     with pytest.raises(SignalNotExpectedError, match="timed out"):
         await handle.signal(review, Decision(approved=True))
+
     await handle.result()
     assert list((await handle.get()).dead_letters) == []
     assert log.done == ["slow", "remind"]
@@ -135,6 +139,7 @@ async def test_operator_must_give_one_answer_and_a_sleep_takes_none(rehearsal):
     saga.pivot("ship", work(Job()))
     saga.wait_for_first("reply", Value)
     saga.sleep("nap", MINUTE)
+
     handle = await rehearsal.client.start(saga, Order(), saga_id="s")
     await asyncio.sleep(1)
     await OperatorServiceStub(rehearsal.channel).TerminateSaga(TerminateSagaRequest(saga_id="s", reason="stop"))
@@ -142,6 +147,7 @@ async def test_operator_must_give_one_answer_and_a_sleep_takes_none(rehearsal):
     for letter, error in ((reply, "set exactly one"), (nap, "is a sleep")):
         with pytest.raises(grpc.aio.AioRpcError, match=error):
             await rehearsal.resolve(letter, saga_pb2.RESOLUTION_HAPPENED, response=Value())
+
     await rehearsal.resolve(reply, saga_pb2.RESOLUTION_HAPPENED, response=Value(bool_value=False))
     await rehearsal.retry(nap)
     await handle.result()

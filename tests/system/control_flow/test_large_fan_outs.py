@@ -106,7 +106,9 @@ async def test_answers_that_arrive_together_share_a_write(rehearsal, refused):
     saga = Saga("s", input=Order)
     saga.for_each("each", saga.input.jobs, work, concurrency=32)
     jobs = [Job("refuse" if number == refused else f"job-{number}") for number in range(100)]
+
     stored = await rehearsal.client.get((await rehearsal.run(saga, Order(jobs=jobs))).saga_id)
+
     assert stored.write_count < 30
     assert len(set(log.keys)) == len(log.keys)
     assert log.peak <= 32

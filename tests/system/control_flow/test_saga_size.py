@@ -120,6 +120,7 @@ def test_oversized_request_is_refused_before_it_is_built(built, source):
     else:
         text = saga.input.text if source == "input" else saga.step("first", work(reply)).response.text
         saga.step("copy", work(Job(items=[text] * 50)))
+
     items = ["i" * 300_000] if source == "item" else ["i"] * 30
     end = outcome(saga, Job(items, "d" * 300_000, reply_bytes=300_000), limit=64 << 20)
     assert end.reason == "BINDING_FAILED"

@@ -133,12 +133,15 @@ async def test_pending_is_ignored_before_and_after_the_answer(rehearsal, delay_s
     await asyncio.sleep(delay_s)
     assert states(await handle.get()).get("payment") == state
     await assert_ignored(rehearsal, is_counted=True)
+
     await handle.signal(paid, PAID, raise_if_ignored=True)
     await handle.signal(paid, PENDING)
     await handle.result()
+
     assert log.done == ["slow", "r1"]
     assert payment_of(await handle.get()).ignored_signal_count == 2
     await assert_ignored(rehearsal)
+
     with pytest.raises(SignalConflictError):
         await handle.signal(paid, DECLINED)
 
@@ -152,6 +155,7 @@ async def test_declined_after_pending_rolls_back(rehearsal):
     await handle.signal(paid, DECLINED)
     await asyncio.sleep(1.5)
     rolling_back = await handle.get()
+
     assert rolling_back.state == rolling_back.STATE_COMPENSATING
     await assert_ignored(rehearsal)
     assert (await handle.wait()).reason == "SIGNAL_REJECTED"
@@ -173,6 +177,7 @@ async def test_pending_does_not_extend_the_timeout(rehearsal):
         await asyncio.sleep(11)
         await assert_ignored(rehearsal, is_counted=True)
     await assert_ignored(rehearsal)
+
     async with asyncio.timeout(15):
         end = await handle.wait()
     assert end.reason == "SIGNAL_TIMED_OUT"
@@ -309,10 +314,13 @@ def test_blocking_client_learns_of_an_ignored_signal_and_an_embedded_coordinator
             client.signal("s", "payment", PENDING, raise_if_ignored=True)
         with pytest.raises(SignalIgnoredError):
             handle.signal("payment", PENDING, raise_if_ignored=True)
+
         assert handle.signal("payment", PENDING).saga_id == "s"
         assert payment_of(handle.get()).ignored_signal_count == 3
+
         handle.signal("payment", PAID, raise_if_ignored=True)
         handle.result()
+
     logged = [line for line in caplog.messages if line.startswith("signal ignored saga_id='s'")]
     assert ["step='payment'" in line for line in logged] == [True] * 3
     assert "pending" not in caplog.text
@@ -432,6 +440,7 @@ def test_fault_matrix_passes_with_each_kind_of_signal():
         signals={"payment": Notice("paid")},
         scenarios=scenarios,
     )
+
     assert {case.call for case in matrix.cases()} >= {"signal"}
     for case in matrix.cases():
         result = matrix.run(case)

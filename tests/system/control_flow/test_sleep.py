@@ -63,6 +63,7 @@ async def test_sleeping_saga_shows_its_sleep_and_is_not_stalled(rehearsal):
     handle = await rehearsal.client.start(cooling, Order())
     await asyncio.sleep(30)
     saga = await handle.get()
+
     sleep = saga.intents[-1]
     assert sleep.sleep_duration.ToTimedelta() == MINUTE
     assert sleep.next_attempt_time == saga.sleep_end_time
@@ -70,6 +71,7 @@ async def test_sleeping_saga_shows_its_sleep_and_is_not_stalled(rehearsal):
     assert [each.sleep_end_time async for each in rehearsal.client.list()] == [saga.sleep_end_time]
     assert await stalled(rehearsal) == []
     assert await handle.step_response("cool_off") is None
+
     await handle.wait()
     assert not (await handle.get()).HasField("sleep_end_time")
 
@@ -92,10 +94,12 @@ async def test_sleep_refuses_signals_and_an_early_one_for_a_later_step_does_not_
     saga.step("hold", work(Job("slow")))
     saga.sleep("nap", MINUTE)
     saga.wait_for("decision", Decision)
+
     handle = await rehearsal.client.start(saga, Order())
     await asyncio.sleep(delay_s)
     with pytest.raises(InvalidRequestError, match="nap is a sleep"):
         await handle.signal("nap", Decision(approved=True))
+
     await handle.signal("decision", Decision(approved=True))
     await asyncio.sleep(20)
     assert states(await handle.get())["nap"] == "WAITING"
@@ -181,9 +185,11 @@ async def test_cli_shows_a_sleep(rehearsal):
     handle = await rehearsal.client.start(cooling, Order())
     await asyncio.sleep(30)
     sleeping = await handle.get()
+
     assert re.search(r"cool_off +sleep +SLEEPING +\(a sleep of 1.*\n.*sleeps until", shown(sleeping))
     assert "sleeps until" in shown(sleeping).splitlines()[-1]
     assert timeline(sleeping, 0).lanes[-1].note.startswith("sleeps until")
+
     await handle.wait()
     lane = timeline(await handle.get(), 0).lanes[1]
     assert lane.note == "slept"
@@ -217,7 +223,9 @@ def test_fault_matrix_interrupts_sleeps_and_takes_both_branches(signals):
     saga.step("remind", work(Job("remind")), when=reply.timed_out)
     saga.pivot("confirm", progress(Job("1")))
     saga.sleep("after", 10 * SECOND)
+
     matrix = FaultMatrix(saga, input=Order(), world=empty_workshop, signals=signals)
+
     cases = [case for case in matrix.cases() if case.call in ("", "sleep", "signal") or "timeout" in case.fault]
     assert sum(case.call == "sleep" for case in cases) == 4
     for case in cases:

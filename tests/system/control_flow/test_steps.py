@@ -26,9 +26,12 @@ async def test_only_steps_whose_condition_holds_run_and_are_compensated(rehearsa
     saga.step("after_rush", work(Job("after rush")), when=is_set(rush.response))
     saga.pivot("last", work(Job("refuse")))
     saga.on_compensated("apologize", echo(Order()), when=saga.input.rush)
+
     end = await rehearsal.run(saga, order)
+
     assert log.done == expected
     assert log.undone == expected[::-1]
+
     found = states(await rehearsal.client.get(end.saga_id))
     assert found["rush"] == found["apologize"] == ("SUCCEEDED" if order.rush else "SKIPPED")
 
@@ -102,10 +105,13 @@ async def test_best_effort_failure_is_visible_and_the_saga_commits(rehearsal, jo
     saga.pivot("ship", work(Job(hint.response.name)))
     mails = saga.for_each("mail", saga.input.jobs, work, kind="retriable", best_effort=True)
     saga.output(Order)(jobs=mails.responses)
+
     end = await rehearsal.run(saga, Order(jobs=[Job(job), Job("b")]))
+
     assert end.failed_steps == ("hint", "mail.0")
     assert end.output.jobs == [Job("B")]
     assert log.done == ["", "b"]
+
     stored = await rehearsal.client.get(end.saga_id)
     assert error in stored.intents[0].last_error
     assert not stored.dead_letters

@@ -32,13 +32,16 @@ async def test_signal_is_stored_once_and_survives_a_crash(rehearsal, delay_s, st
     await asyncio.sleep(delay_s)
     assert states(await handle.get()).get("decision") == state
     assert bool(drivers()) is (state is None), "a waiting saga has no driver"
+
     await handle.signal(decision, YES, "within budget")
     rehearsal.kill(restart_after=2 * MINUTE)
     await handle.result()
+
     assert log.done[-1] == "manager"
     assert (await handle.get()).write_count == (await handle.signal("decision", YES)).write_count
     with pytest.raises(SignalConflictError):
         await handle.signal(decision, NO)
+
     audit = await OperatorServiceStub(rehearsal.channel).ListAuditEntries(ListAuditEntriesRequest(saga_id="s"))
     assert [(entry.verb, entry.reason) for entry in audit.audit_entries] == [("SignalSaga", "within budget")]
 

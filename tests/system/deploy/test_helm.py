@@ -77,6 +77,7 @@ def test_missing_value_is_named(name):
 def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
     flags = ("--set=podAnnotations.retries=3,env.FLAG=false", "--set-string=tls.participants=false")
     chart = render("--values", TYPED_VALUES, *flags)
+
     workloads = {kind: spec for kind, spec in chart.items() if "template" in spec}
     assert workloads.keys() == {"Deployment", "Job"}
     for kind, workload in workloads.items():
@@ -90,6 +91,7 @@ def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
             "retries": "3",
             "inject": "false" if kind == "Job" else "true",
         }
+
         selector = {} if kind == "Job" else chart["Service"]["selector"]
         assert metadata["labels"] == {"cost-center": "1234567", "mesh": "false", **selector}
         assert pod["securityContext"]["runAsUser"] == 1000660000
@@ -104,9 +106,11 @@ def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
         ]
         assert [each["name"] for each in pod["volumes"]] == ["tmp", "auth", "tls"]
         assert container_of(workload)["image"] == "amends:20260101"
+
         env = {each["name"]: each.get("value", each.get("valueFrom")) for each in container_of(workload)["env"]}
         assert env["AMENDS_LEDGER_URL"] == {"secretKeyRef": {"name": "20260101", "key": "url"}}
         assert env["POD"] == {"fieldRef": {"fieldPath": "metadata.name"}}
+
         names = ("AMENDS_HOST", "AMENDS_STOP_GRACE_S", "AMENDS_MAX_RUNNING_BYTES", "FLAG")
         assert [env[name] for name in names] == ["::", "0", "4294967296", "false"]
         assert env.keys().isdisjoint({"UNSET", "AMENDS_PARTICIPANT_CA_FILE"})
@@ -176,6 +180,7 @@ async def test_rendered_commands_serve_with_mutual_tls(site, postgres_database):
 
     async with run(chart["Job"]) as job:
         assert await job.wait() == 0
+
     async with run(chart["Deployment"]) as node:
         site.address = await listening(node)
         for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
@@ -183,15 +188,19 @@ async def test_rendered_commands_serve_with_mutual_tls(site, postgres_database):
             async with grpc.aio.insecure_channel(f"127.0.0.1:{probe['port']}") as channel:
                 health = await HealthStub(channel).Check(HealthCheckRequest(service=probe["service"]))
             assert health.status == HealthCheckResponse.SERVING
+
         async with site.participant(), site.client("shop") as client, site.client() as anonymous:
             assert isinstance(await client.run(store, INPUT, saga_id="s"), Committed)
             with pytest.raises(CoordinatorError) as refused:
                 await anonymous.get("s")
+
         assert refused.value.status_code is grpc.StatusCode.UNAUTHENTICATED
         async with httpx.AsyncClient(trust_env=False) as http:
             assert "amends_saga_started" in (await http.get(f"http://127.0.0.1:{ports['metrics']}/metrics")).text
+
         node.terminate()
         assert await node.wait() == 0
+
     assert CARD.encode() not in ask(postgres_database, "SELECT input FROM saga")[0][0]
 
 

@@ -20,4 +20,5 @@ def test_check_finds_each_breaking_edit_and_older_sagas_finish(terminal):
                 has_finding = command.startswith("amends check") and "No unfinished saga" not in shown
                 printed = terminal.run(command, status=int(has_finding))
                 assert matches(shown, printed), f"$ {command}\n{printed}"
+
     assert terminal.run("python app.py start sale-3") == "screened 80\ncharged 80\n"  # The last diffs edit a class.

@@ -66,15 +66,19 @@ def test_demo_ends_consistent(terminal):
 def test_audit_finds_a_missing_refund_shipment_or_ticket(tmp_path):
     orders = [Saga(saga_id=name, state=f"STATE_{state}") for name, state in EXPECTED.items()]
     shipments = [Saga(parent_saga_id=name, definition_name="shipment") for name in ORDERS for _ in ORDERS[name].parcels]
+
     with open_database(tmp_path / "fulfilment.db"), sessions() as session:
         for order in (ORDERS[name] for name in EXPECTED if EXPECTED[name] == "COMMITTED"):
             session.add(Entry(subject=order.name, account="confirmations", amount=1))
             session.add_all(Entry(subject=each.label, account="cents", amount=each.cents) for each in order.parcels)
             session.add_all(Entry(subject=each.label, account="bookings", amount=1) for each in order.parcels)
+
         session.commit()
         assert [audit(sagas) for sagas in (orders + shipments, orders + shipments[1:], [])] == [(0, 0), (0, 1), (0, 4)]
+
         shipments[-1].dead_letters.append(DeadLetter(dead_letter_id="d", close_time={"seconds": 1}))
         assert audit(orders + shipments) == (0, 1)
+
         session.add_all(
             [Ticket(dead_letter_id="d", text=""), Entry(subject="rejected/Oslo", account="cents", amount=1)]
         )

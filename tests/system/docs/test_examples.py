@@ -24,6 +24,7 @@ def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):
     terminal.copy(page)
     first = terminal.start("python trips.py")
     first.wait_for("booked Rome")
+
     with SyncSagaClient(
         embedded_address(f"sqlite:///{terminal.folder}/sagas.db"), unavailable_timeout=timedelta(seconds=TIMEOUT_S)
     ) as client:
@@ -31,6 +32,7 @@ def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):
         first.kill()
         second = terminal.start("python trips.py")
         client.get("trip-1")
+
     assert "trip-1" in terminal.run("set -e\n" + blocks(page, "sh")[0])
     assert second.finish() == "cancelled Rome\ntrip-1 has ended\n"
 

@@ -54,6 +54,7 @@ def test_caught_calls_and_patches_are_reported(terminal, no_inference, end, stat
         "patched concurrent.futures.thread.ThreadPoolExecutor.submit",
         "patched threading.Thread.start",
     }
+
     with pytest.raises(AssertionError, match="may_use"):
         no_inference.check()
     no_inference.clear()

@@ -40,6 +40,7 @@ def test_page_is_up_to_date(page):
         if not path.startswith(SOURCE_FOLDERS)
     ]
     assert [path for path in paths if not path.exists()] == []
+
     targets = re.findall(r"^([\w-]+):", (CHECKOUT / "Makefile").read_text("utf-8"), re.MULTILINE)
     assert set(re.findall(r"`make ([\w-]+)", text)) <= set(targets)
     assert not re.search(r"pip install ['\"]?amends(?!\S* @ git)", text), "amends is not on PyPI"

@@ -77,10 +77,12 @@ async def test_debit_return_and_completion_are_idempotent(tmp_path: Path) -> Non
             == await accounts.FindDebit(FindDebitRequest(), metadata=as_step("debit", direction="lookup"))
         )
         assert balance(tmp_path, "alice") == 7_000
+
         undo = as_step("debit", direction="compensation")
         for attempt in (ReturnDebitRequest(debit_id=made[0].debit_id),) * 2:
             await accounts.ReturnDebit(attempt, metadata=undo)
         assert balance(tmp_path, "alice") == 10_000
+
         second = as_step("debit", saga_id="saga-2")
         debit_id = (await accounts.Debit(request, metadata=second)).debit_id
         await accounts.CompleteDebit(CompleteDebitRequest(debit_id=debit_id), metadata=as_step("complete"))
@@ -88,8 +90,10 @@ async def test_debit_return_and_completion_are_idempotent(tmp_path: Path) -> Non
             ReturnDebitRequest(debit_id=debit_id), metadata=as_step("debit", saga_id="saga-2", direction="compensation")
         )
         assert (await refusal(late))[0] is Code.FAILED_PRECONDITION
+
         again = accounts.CompleteDebit(CompleteDebitRequest(debit_id=debit_id), metadata=as_step("other"))
         assert (await refusal(again))[0] is Code.FAILED_PRECONDITION
+
     assert balance(tmp_path, "alice") == 7_000
 
 
@@ -123,12 +127,15 @@ async def test_invalid_transfer_is_rejected_without_effect(
     async with bank(tmp_path) as accounts:
         before = all_accounts(tmp_path)
         debit = accounts.Debit(DebitRequest(account_id=account, amount=amount), metadata=as_step("debit"))
+
         refused = await refusal(debit)
+
         assert refused[0] is code
         assert why in refused[1]
         if why != "has insufficient funds":
             credit = accounts.Credit(CreditRequest(account_id=account, amount=amount), metadata=as_step("credit"))
             assert await refusal(credit) == refused
+
         found = accounts.FindCredit(FindCreditRequest(), metadata=as_step("credit", direction="lookup"))
         assert (await refusal(found))[0] is Code.NOT_FOUND
         assert all_accounts(tmp_path) == before

@@ -79,6 +79,7 @@ async def test_credit_is_the_pivot() -> None:
 async def test_each_step_reaches_the_bank_that_has_the_account(system: BankSystem, client: SagaClient) -> None:
     """Covers both directions and a transfer within one bank."""
     handle = await client.start(transfer, transfer_of(3_000))
+
     assert isinstance(await ended(handle, system), Committed)
     assert system.balance(ALICE) == 7_000
     assert system.balance(BOB) == 5_000
@@ -107,6 +108,7 @@ async def test_rejected_transfer_changes_no_balance(system: BankSystem, client: 
         assert isinstance(refused, Compensated)
         assert refused.failure.reason == reason
         assert not refused.unproven
+
     assert (system.balance(ALICE), system.balance(BOB)) == before
     many = await asyncio.gather(*(client.start(transfer, transfer_of(5_000)) for _ in range(8)))
     ends = await asyncio.gather(*(handle.wait() for handle in many))
@@ -127,13 +129,16 @@ async def test_transfer_waits_for_stopped_bank(system: BankSystem, client: SagaC
         waiting = await once(handle, lambda saga: not_sent(saga, "credit", saga_pb2.DIRECTION_ACTION))
         assert waiting.state == saga_pb2.Saga.STATE_RUNNING
         assert not waiting.attention_required
+
     assert system.total_balance() == IN_ALL - 1_500
     assert system.in_transit() == 1_500
+
     await system.close("bank-a")
     await system.open("bank-b")
     waiting = await once(bad, lambda saga: not_sent(saga, "debit", saga_pb2.DIRECTION_COMPENSATION))
     assert waiting.state == saga_pb2.Saga.STATE_COMPENSATING
     assert waiting.compensations_owed == 1
+
     await system.open("bank-a")
     assert [type(await handle.wait()) for handle in (good, bad)] == [Committed, Compensated]
     assert system.total_balance() == IN_ALL
@@ -158,8 +163,10 @@ async def test_kill_during_credit(system: BankSystem, client: SagaClient, killed
         await system.coordinator.start()
     for name in banks:
         await system.open(name)
+
     assert isinstance(await ended(handle, system), Committed)
     assert system.balance(BOB) == before + 700
+
     (first, made), *later = system.outcomes("bank-b", handle.saga_id, "Credit")
     assert made
     assert first in {None, "CANCELLED"}, "the call that did it was never answered"

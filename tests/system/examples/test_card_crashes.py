@@ -193,6 +193,7 @@ async def test_payments_dies_at_every_point(tmp_path: Path) -> None:
     """S2, S4: committed sagas are charged once. Compensated ones keep no authorisation, even from a late request."""
     points = [Point(method, moment) for method in ENDPOINTS for moment in ("begin", "before", "after", "end")]
     points += [Point("Authorize", moment, aborted=True) for moment in ("begin", "before", "after", "end")]
+
     async with asyncio.timeout(BOUND_S), world(tmp_path, *points) as here, here.client() as client:
         await start_all(client, points)
         await here.wait_for_points(points)
@@ -201,6 +202,7 @@ async def test_payments_dies_at_every_point(tmp_path: Path) -> None:
             if point.aborted:
                 await client.abort(point.saga_id)
         await here.restart_payments()
+
         await check_ends(client, here, points)
 
 

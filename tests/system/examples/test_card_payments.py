@@ -90,6 +90,7 @@ async def test_twenty_calls_with_one_key_at_once_are_one_authorisation(tmp_path:
             for number in range(1, 21)
         )
         answers = await asyncio.gather(*calls, return_exceptions=True)
+
     done = [answer for answer in answers if isinstance(answer, AuthorizeResponse)]
     refused = {answer.code() for answer in answers if isinstance(answer, grpc.aio.AioRpcError)}
     assert refused <= {grpc.StatusCode.ABORTED}, "unknown: the database had another writer for too long"
@@ -133,6 +134,7 @@ async def test_a_declined_card_leaves_nothing(tmp_path: Path) -> None:
                 )
             assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             assert ("amends-sealed", "1") in tuple(refused.value.trailing_metadata())
+
     assert standing(tmp_path) == []
     assert call_history(tmp_path) == [("Authorize", "FAILED_PRECONDITION", False)] * 2
 
@@ -192,11 +194,13 @@ async def test_provider_rejects_delayed_request_after_void(tmp_path: Path) -> No
         lookup = as_step("authorize", direction="lookup")
         with pytest.raises(grpc.aio.AioRpcError) as not_yet:
             await payments.FindAuthorization(FindAuthorizationRequest(), metadata=lookup, timeout=CALL_TIMEOUT_S)
+
         void = as_step("authorize", direction="compensation")
         await payments.Void(VoidRequest(), metadata=void, timeout=CALL_TIMEOUT_S)
         await wire.post("let-go", {}, key="")
         while await held_at(wire):
             await pause()
+
     assert not_yet.value.code() is grpc.StatusCode.NOT_FOUND
     assert "amends-sealed" not in dict(tuple(not_yet.value.trailing_metadata()))
     assert standing(tmp_path) == []
@@ -213,7 +217,9 @@ async def test_capture_charges_only_open_authorisations(tmp_path: Path) -> None:
         other = as_step("capture_again", kind="RETRIABLE")
         with pytest.raises(grpc.aio.AioRpcError) as again:
             await payments.Capture(capture, metadata=other, timeout=CALL_TIMEOUT_S)
+
         with pytest.raises(grpc.aio.AioRpcError) as too_late:
             await payments.Void(void, metadata=as_step("authorize", direction="compensation"), timeout=CALL_TIMEOUT_S)
+
     assert {again.value.code(), too_late.value.code()} == {grpc.StatusCode.FAILED_PRECONDITION}
     assert standing(tmp_path) == [("captured", 1)]

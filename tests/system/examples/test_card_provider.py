@@ -151,19 +151,23 @@ async def test_keys_survive_a_crash(tmp_path: Path, moment: str, made: int) -> N
     """S2."""
     fault = f"authorizations:customer_id=ada:{moment}:die"
     process = provider_process(tmp_path, fault)
+
     again = provider_process(tmp_path)
     try:
         await process.start()
         with pytest.raises(CardsUnknownError):
             await authorize(CardClient(Http(process.address)), "k1")
+
         await process.ended()
         assert len(states(tmp_path)) == made
+
         await again.start()
         await authorize(CardClient(Http(again.address)), "k1")
         assert await again.stop() == 0
     finally:
         await process.kill()
         await again.kill()
+
     assert states(tmp_path) == [("standing",)]
 
 
@@ -173,12 +177,14 @@ async def test_blocked_request_resumes_on_release(tmp_path: Path) -> None:
     with provider_over_http(tmp_path, f"{point}:hold") as wire:
         cards = CardClient(wire)
         waiting = asyncio.create_task(authorize(cards, "k1"))
+
         async with asyncio.timeout(BOUND_S):
             await held(wire, point)
             await authorize(cards, "k2", reference="order-2")
             assert len(states(tmp_path)) == 1
             await wire.post("let-go", {}, key="")
             await waiting
+
     assert len(states(tmp_path)) == 2
 
 

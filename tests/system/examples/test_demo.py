@@ -95,8 +95,10 @@ def test_a_demo_that_is_stopped_early_leaves_nothing_behind(tmp_path: Path, numb
         folder = CHECKOUT / log.read_text().partition("data in ")[2].split()[0]
         assert len(started) == 7
         assert folder.is_dir()
+
         run.send_signal(number)
         assert run.wait(DEMO_TIMEOUT_S) == 130
+
     assert all(map(is_gone, started))
     assert not folder.exists()
     assert log.read_text().splitlines()[-1] == "demo: stopped before its end; every process was ended"

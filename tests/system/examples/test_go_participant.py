@@ -174,8 +174,10 @@ async def test_timed_out_step_is_sealed_by_lookup(
         async with SagaClient(place.address) as client:
             end = await client.run(hurry, SpendRequest(customer_id=ann, point_count=30), saga_id="hurry-1")
         connection.rollback()
+
     assert isinstance(end, Compensated)
     assert not end.unproven
+
     late = Step(channel, Metadata(saga_id="hurry-1", ledger="default", step="paid"))
     assert await late.spend(30, customer=ann) == GONE
     assert points_db.points(ann) == INITIAL_POINTS
@@ -203,11 +205,13 @@ async def test_old_keys_are_purged_at_startup(program: Process, points_db: Point
     async with grpc.aio.insecure_channel(program.address) as channel:
         for saga_id in ("old", "new"):
             assert isinstance(await Step(channel, Metadata(saga_id=saga_id)).spend(customer=ann), SpendResponse)
+
     points_db.age("old", old := timedelta(days=61))
     await program.stop()
     await program.start()
     await eventually(lambda: points_db.keys_of("old") == 0, what="the old key is gone")
     assert points_db.keys_of("new") == 1
+
     async with grpc.aio.insecure_channel(program.address) as channel:
         late = Step(channel, Metadata(saga_id="old", age=old))
         assert await late.spend(customer=ann) == Refused(code=grpc.StatusCode.ABORTED)
@@ -217,20 +221,25 @@ async def test_kill_before_commit_has_no_effect(place: Process, program: Process
     """The retry takes effect once, and SIGTERM deregisters the participant."""
     ann = points_db.open_account("ann-killed")
     metadata = Metadata(saga_id="killed")
+
     async with grpc.aio.insecure_channel(program.address) as channel:
         with closing(points_db.connect()) as connection:
             connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
             call = asyncio.create_task(Step(channel, metadata).spend(customer=ann))
+
             await eventually(points_db.waiting, what="the call is in the middle of its work")
             await program.kill()
+
             assert await call == Refused(code=grpc.StatusCode.UNAVAILABLE)
             connection.rollback()
+
     assert points_db.points(ann) == INITIAL_POINTS
     stale = await instance_count(place)  # the killed one keeps its lease, if it had time to announce itself
     await program.start()
     async with grpc.aio.insecure_channel(program.address) as channel:
         assert isinstance(await Step(channel, metadata).spend(customer=ann), SpendResponse)
     assert points_db.points(ann) == INITIAL_POINTS - 10
+
     await announced(place, count=stale + 1)
     assert await program.stop() == 0
     await announced(place, count=stale)
@@ -243,15 +252,18 @@ async def test_mutual_tls_token_and_rotation(
     site = Site(tmp_path)
     spend = SpendRequest(customer_id=points_db.open_account("secure"), point_count=1)
     token = create_token(site.auth_file, name="points", roles=["participant"], participants=["points"], serves=["*"])
+
     async with site.coordinator(), site.client("operator") as client:
         program = points_process(binary, database=database, coordinator=site.address, log=tmp_path / "points.log")
         program.set(**as_environment(site.files("vault") | {"token": token, "coordinator_name": "coordinator.test"}))
+
         await program.start()
         try:
             assert isinstance(await client.run(buy, spend, timeout=timedelta(seconds=60)), Committed)
             site.replace_certificates()
             async with open_channel(program.address, site.credentials(certificate="coordinator")) as channel:
                 assert await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")
+
             async with open_channel(program.address, site.credentials()) as channel:
                 with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
                     await channel.unary_unary("/grpc.health.v1.Health/Check")(b"")

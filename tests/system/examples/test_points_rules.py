@@ -198,12 +198,14 @@ async def test_a_compensation_waits_for_its_action(served: Served) -> None:
     """A compensation waits for a running action and then undoes it."""
     ann = served.points_db.open_account("ann-overtaken")
     step = served.step("overtaken")
+
     with closing(served.points_db.connect()) as connection:
         connection.execute("SELECT * FROM account WHERE customer_id = %s FOR UPDATE", (ann,))
         action = asyncio.create_task(step.spend(customer=ann))
         await eventually(served.points_db.waiting, what="the action waits")
         compensation = asyncio.create_task(step.give_back())
         connection.rollback()
+
     assert isinstance(await action, SpendResponse)
     assert await compensation == GiveBackResponse()
     assert served.points_db.points(ann) == INITIAL_POINTS
@@ -243,14 +245,17 @@ async def test_step_older_than_purge_horizon_is_unknown(served: Served) -> None:
     ann = served.points_db.open_account("ann-forgotten")
     old = timedelta(days=61)
     kept = served.step("kept", age=old)
+
     done = await kept.spend(customer=ann)
     with closing(served.points_db.connect()) as connection, connection:
         connection.execute(
             "INSERT INTO amends_barrier_horizon VALUES (1, now() - interval '60 days') "
             "ON CONFLICT (id) DO UPDATE SET forgotten_before = excluded.forgotten_before"
         )
+
     gone = served.step("gone", age=old)
     assert [await gone.spend(customer=ann), await gone.give_back(), await gone.find()] == [ABORTED] * 3
+
     other = served.step("gone", age=old, target="other")
     assert await other.give_back() == ABORTED
     assert await kept.spend(customer=ann) == done
@@ -335,14 +340,17 @@ async def test_hash_that_differs_is_proof_only_in_another_run_of_the_step(served
 async def test_conflict_did_nothing_and_asks_for_a_retry(served, conflict, when):
     name = f"{conflict}-{when}"
     ann = served.points_db.open_account(name)
+
     with closing(served.server.connect(served.database)) as connection:
         connection.execute(
             f"CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE {conflict}; END';"
             f"CREATE CONSTRAINT TRIGGER conflict AFTER INSERT ON spend DEFERRABLE INITIALLY {when} "
             "FOR EACH ROW EXECUTE FUNCTION conflict()"
         )
+
         answer = await served.step(name).spend(customer=ann)
         connection.execute("DROP FUNCTION conflict CASCADE")
+
     assert answer == Refused(code=grpc.StatusCode.UNAVAILABLE, not_begun=True)
     assert isinstance(await served.step(name).spend(customer=ann), SpendResponse)
     assert served.points_db.points(ann) == INITIAL_POINTS - 10

@@ -105,17 +105,21 @@ async def test_a_killed_service_remembers_the_effect_whose_answer_was_lost(tmp_p
             async with grpc.aio.insecure_channel(await next_address(servicer)) as channel:
                 lost = InventoryServiceStub(channel).Reserve(RESERVE, metadata=as_step("reserve"))
                 made = "SELECT reservation_id FROM reservation"
+
                 await eventually(lambda: bool(query(tmp_path / "inventory.db", made)), what="it is reserved")
                 process.kill()
                 with pytest.raises(grpc.aio.AioRpcError):
                     await lost
+
         with inventory_process(coordinator, tmp_path, *hold) as process:
             async with grpc.aio.insecure_channel(await next_address(servicer)) as channel:
                 answer = await InventoryServiceStub(channel).Reserve(
                     RESERVE, metadata=as_step("reserve", attempt=2), timeout=START_TIMEOUT_S
                 )
+
             process.send_signal(signal.SIGTERM)
             assert process.wait(START_TIMEOUT_S) == 0
+
     assert query(tmp_path / "inventory.db", made) == [(answer.reservation_id,)]
     assert [(call.outcome, call.effect_made) for call in read_calls(tmp_path, "inventory")] == [
         (None, True),
@@ -134,9 +138,11 @@ def test_invalid_hold_option_is_explained(tmp_path: Path) -> None:
         "--data",
         str(tmp_path),
     ]
+
     ended = subprocess.run(
         [*command, "--hold-reply", "nonsense"], capture_output=True, text=True, timeout=START_TIMEOUT_S, check=False
     )
+
     assert ended.returncode == 2
     assert "METHOD:FIELD=VALUE:SECONDS" in ended.stderr
     assert "Traceback" not in ended.stderr

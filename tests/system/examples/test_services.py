@@ -60,6 +60,7 @@ async def test_twenty_calls_with_one_key_at_once_do_the_work_once(tmp_path: Path
             for number in range(1, 21)
         )
         answers = await asyncio.gather(*calls)
+
     assert len({answer.reservation_id for answer in answers}) == 1
     assert rows(tmp_path, "inventory", "SELECT count(*) FROM reservation") == [(1,)]
     assert sum(call.effect_made for call in read_calls(tmp_path, "inventory")) == 1
@@ -94,12 +95,14 @@ async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) ->
     async with serving("inventory", tmp_path, holds=[hold]) as channel:
         inventory = InventoryServiceStub(channel)
         late = inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
+
         await eventually(lambda: bool(rows(tmp_path, "inventory", MADE)), what="it is reserved")
         late.cancel()
         await eventually(
             lambda: read_calls(tmp_path, "inventory")[0].outcome is not None, what="the first call is seen to end"
         )
         again = await inventory.Reserve(RESERVE, metadata=as_step("reserve", attempt=2), timeout=CALL_TIMEOUT_S)
+
     assert rows(tmp_path, "inventory", MADE) == [(again.reservation_id,)]
     assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "CANCELLED", True), ("Reserve", "OK", False)]
 
@@ -163,14 +166,17 @@ async def test_stock_is_reserved_refused_and_released(tmp_path: Path) -> None:
         inventory = InventoryServiceStub(channel)
         seven = ReserveRequest(sku="kettle", quantity=7)
         release = as_step("reserve", direction="compensation")
+
         made = await inventory.Reserve(seven, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await inventory.Reserve(seven, metadata=as_step("reserve", saga_id="saga-2"), timeout=CALL_TIMEOUT_S)
         assert rows(tmp_path, "inventory", free) == [(3,)]
+
         for _ in range(2):
             await inventory.Release(
                 ReleaseRequest(reservation_id=made.reservation_id), metadata=release, timeout=CALL_TIMEOUT_S
             )
+
     assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
     assert rows(tmp_path, "inventory", free) == [(10,)]
 
@@ -205,9 +211,11 @@ async def test_shipment_lookup_returns_response_or_seals(tmp_path: Path) -> None
         shipping = ShippingServiceStub(channel)
         made = await shipping.Ship(ShipRequest(country="Chile"), metadata=as_step("ship", kind="pivot"))
         assert await shipping.FindShipment(FindShipmentRequest(), metadata=found) == made
+
         never = as_step("ship", saga_id="saga-2", direction="lookup", kind="pivot")
         with pytest.raises(grpc.aio.AioRpcError) as missing:
             await shipping.FindShipment(FindShipmentRequest(), metadata=never)
+
     assert missing.value.code() is grpc.StatusCode.NOT_FOUND
     assert ("amends-sealed", "1") in tuple(missing.value.trailing_metadata() or ())
     assert [call.outcome for call in read_calls(tmp_path, "shipping")] == ["OK", "OK", "NOT_FOUND"]

@@ -46,6 +46,7 @@ async def test_primary_failover_loses_nothing_acknowledged(system):
         saga = Saga("plain", (Step("a"),))
         now = datetime.now(UTC)
         first, unreplicated = (Evidence(name, saga, started_at=now) for name in ("first", "unreplicated"))
+
         await start(client, first)  # registers the definition
         load.add(first)
         await load.progress(10)
@@ -54,10 +55,13 @@ async def test_primary_failover_loses_nothing_acknowledged(system):
             await system.until("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep' HAVING count(*) >= 3")
             assert not starting.done()
             await asyncio.to_thread(system.primary.kill)
+
         await system.fail_over()
         assert isinstance(await (await starting).wait(), Committed)
+
         load.add(unreplicated)
         await load.progress(10)
+
     assert await audit(system, load) == []
     assert await system.query("SELECT fenced FROM node") == [(False,)] * 3
     assert system.streamed_count > 0

@@ -30,9 +30,11 @@ def test_lost_field_is_reported_with_its_source_and_replays(monkeypatch):
     monkeypatch.setattr(Codec, "_decode_fields", without_text)
     with pytest.raises(MismatchError, match="class Alpha") as found:
         search(Tally(), cases=800, seed=1, shrink=False)
+
     token = re.search(r"--replay (\S+)\"", str(found.value))[1]
     with pytest.raises(MismatchError):
         replay(token, Tally())
+
     monkeypatch.undo()
     replay(token, tally := Tally())
     assert tally.cases > tally.mismatches == 0

@@ -24,6 +24,7 @@ def test_busy_is_reported_promptly_after_few_reads():
         simulation = Simulation(world)
         owner, other = simulation.nodes = [Node(world, "owner"), Node(world, "other")]
         start = StartRequest(saga_id="s", definition=Workload().header, input=b"")
+
         step = AddStep(1, Workload().calls[0])
         try:
             await eventually(lambda: owner.serving and other.serving, what="both nodes serve")
@@ -34,6 +35,7 @@ def test_busy_is_reported_promptly_after_few_reads():
             for request, deadline_s in ((KeepAlive(1), 1), (step, 4)):
                 with pytest.raises(SagaBusyError):
                     await asyncio.wait_for(other.engine.clients.submit("s", request), deadline_s)
+
             assert other.ledger.load.await_count <= 12
         finally:
             await shut_down(simulation.nodes)

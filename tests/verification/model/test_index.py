@@ -112,6 +112,7 @@ def test_every_version_of_a_layered_map_equals_a_dict():
         layered, plain = versions[-1 if number % 7 else number // 2]
         changes = {number: number, number // 3: -number}
         versions.append((layered.updated(changes), plain | changes))
+
     for layered, plain in versions:
         assert list(layered.items()) == list(plain.items())
         assert list(layered.values()) == list(plain.values())

@@ -32,11 +32,13 @@ def test_first_decision_is_dropped_after_a_grant_by_a_slower_clock(monkeypatch):
         simulation = Simulation(world)
         node = Node(world, "node")
         simulation.nodes.append(node)
+
         request = StartRequest(saga_id="s", definition=Workload().locking["patient"], input=Workload().transfer(["A"]))
         try:
             await eventually(lambda: node.serving, what="the node serves")
             await node.spawn(node.engine.start(request))
             found = await node.spawn(node.engine.wait("s", timeout_s=30))
+
             assert world.violations == []
             assert node.telemetry.failures == []
             assert found.saga.state is SagaState.COMMITTED

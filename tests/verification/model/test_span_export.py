@@ -121,6 +121,7 @@ def test_random_histories_export_each_span_once_and_one_span_per_outcome(first, 
             if not isinstance(decision, CommandRefusedError) and decision.changed:
                 sampled.write(decision)
                 unsampled.write(decision)
+
         whole = Backend(sampled.saga)
         whole.traces().saga_started(whole.saga)
         is_kept = unsampled.spans or whole.saga.state in ("COMPENSATED", "COMPENSATION_FAILED")
@@ -209,9 +210,12 @@ async def test_replay_repeats_only_what_the_crashed_node_may_have_queued():
     fenced_time = backend.now(1).now
     backend.decide(Adopted(replace(backend.now(), node="successor")))
     backend.answer(OK)
+
     await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=fenced_time)
+
     assert backend.attempts == [("b", "action", 1)]
     assert backend.states == []
+
     await backend.replay("bystander", heartbeat_time=beat.now, fenced_time=fenced_time)
     assert backend.spans == []
 

@@ -91,6 +91,7 @@ def test_timeline_shows_the_points_and_an_error_that_proves_nothing_happened_nev
     names = [case.fault for case in point_cases(matrix)]
     assert f"{BUSY}-before-gateway.add" in names
     assert not any(f"{BUSY}-after" in name for name in names)
+
     result = matrix.run(f"sale/sell/action/{TIMEOUT}-after-gateway.add")
     assert [line.partition("note    ")[2] for line in result.timeline.splitlines() if "note    " in line] == [
         "seats.add returns",

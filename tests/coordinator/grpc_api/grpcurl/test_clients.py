@@ -89,6 +89,7 @@ async def test_payloads_stay_readable_across_participant_changes_and_restarts(gr
         dropped.descriptors.file[0].name = "odd/v1/odd.proto"
         await coordinator.registry.RegisterParticipant(dropped)
         await look(coordinator)
+
     async with in_process_coordinator(tmp_path) as coordinator:
         await look(coordinator)
     assert seen[0] == (
@@ -143,11 +144,13 @@ async def test_descriptor_conflict_is_explained(grpcurl: Path, tmp_path: Path) -
         conflicting.descriptors.file[0].message_type[0].field[0].number = 99
         arguments = ("-plaintext", "-d", MessageToJson(conflicting), coordinator.address)
         output = await run(grpcurl, *arguments, "amends.v1.RegistryService/RegisterParticipant")
+
         assert "Code: FailedPrecondition" in output
         assert (
             "Message: 'team_1.v1.WorkRequest' is incompatible with participant 'team-1': "
             "'of_1' has number 99 here and 1 there; make the change wire-compatible, or rename the package\n"
         ) in output
         assert "DESCRIPTOR_CONFLICT" in output
+
         listed = await by_grpcurl(grpcurl, coordinator.address, "RegistryService/ListParticipants")
         assert [each["name"] for each in listed["participants"]] == ["team-1"]

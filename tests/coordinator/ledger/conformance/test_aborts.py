@@ -93,6 +93,7 @@ async def test_v4_abort_races_with_pivot_intent(ledger: Ledger) -> None:
         answer = await ledger.request_abort(value.id, failure=cause(), audit=audit)
         (written,) = await asyncio.gather(appending, return_exceptions=True)
         found = await ledger.load(value.id)
+
         assert answer is not None
         assert found is not None
         assert answer.accepted is isinstance(written, SupersededError)

@@ -38,6 +38,7 @@ async def test_claim_prioritises_released_sagas(storage: LedgerStorage) -> None:
     await again.start(new(saga("order-2", due_time=after(1)), owner=None))
     (first,) = await again.claim(now=after(100), limit=1, held=frozenset())
     assert first.saga.id == "order-1"
+
     await again.append(replace(write(advanced(first.saga, "authorize", time=after(60)), first.version)))
     (first,) = await again.claim(now=after(100), limit=1, held=frozenset())
     assert first.saga.id == "order-2", "it goes on now, and has its turn as the others"
@@ -59,6 +60,7 @@ async def test_claim_respects_quota(ledger: Ledger) -> None:
     """L2: sagas over one participant's quota hide no others."""
     await _waiting(ledger, "bank", "bank", "bank", "bank", "bank", "shop", "", "shop", "shop")
     room = ClaimQuota(each=2, left={BANK: 1})
+
     assert await _claimed(ledger, room=room) == ["order-1", "order-5", "order-6", "order-7"]
     assert await _claimed(ledger, room=room, limit=2) == ["order-1", "order-5"]
     assert await _claimed(ledger, room=ClaimQuota(each=2, left={BANK: 0})) == ["order-5", "order-6", "order-7"]

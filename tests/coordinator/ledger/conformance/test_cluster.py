@@ -51,8 +51,10 @@ async def test_sagas_move_only_after_their_owner_is_fenced(ledger, peer):
     with pytest.raises(NodeFencedError):
         await ledger.append(write(advanced(saga("a"), "authorize", time=after(1)), 1))
     assert (await peer.cluster()).has_orphans
+
     await peer.release_orphans()
     assert [(each.owner, each.crash_count) for each in await claim(peer)] == [(PEER, 1)]
+
     view = await peer.cluster()
     assert [each.node_id for each in view.members] == [PEER]
     assert not view.has_orphans
@@ -88,10 +90,12 @@ async def test_take_over_leaves_a_saga_with_a_call_in_flight(ledger, peer):
     await ledger.start(new(saga("busy")))
     assert (await peer.take_over("busy")).owner == NODE
     assert await peer.take_over("unknown") is None
+
     for _ in range(2):
         moved = await peer.take_over("idle")
         assert moved.owner == PEER
         assert moved.version == 2
+
     with pytest.raises(SupersededError):
         await ledger.append(write(idle, 1))
     assert await peer.due_versions(after(10**10)) == {"idle": 2}
@@ -117,6 +121,7 @@ async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(storage, 
         storage.fence(f"crashing-{number}")
         await node.close()
         await ledger.release_orphans()
+
     assert [each.saga.id for each in await claim(ledger)] == ["bystander"]
     parked = await ledger.take_over("poison")
     assert parked.owner is None
@@ -136,13 +141,16 @@ async def test_queue_summaries_are_visible_to_peers(ledger, peer):
         rate=0.5,
         instance_id="i",
     )
+
     await ledger.put_queues([summary])
+
     assert [list(member.queues) for member in (await peer.cluster()).members] == [[summary], []]
 
 
 async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
     await ledger.put_slots({"p": SlotReservation(1, 2)})
     assert [each.slots for each in (await peer.cluster()).members] == [{"p": (1, 2)}, {}]
+
     row = ParticipantRow(name="p", services=("a", "b"), descriptors=b"", created_time=after(0), updated_time=after(1))
     instance = InstanceRow(
         participant="p",
@@ -153,7 +161,9 @@ async def test_slots_and_registrations_are_visible_to_peers(ledger, peer):
         services=("a",),
         barrier_methods=frozenset({"a/Do"}),
     )
+
     await ledger.put_participant(row, instance)
+
     assert await peer.registry_changes({"p": after(0)}) == ({"p"}, [row], [instance])
     assert not (await peer.registry_changes({"p": after(1)})).changed
 
@@ -195,9 +205,11 @@ async def test_draining_node_releases_only_its_due_sagas_without_a_call_in_fligh
     await ledger.start(replace(new(idle("queued", after(1))), waits_for=from_column("shop")))
     for value in (saga("calling"), idle("due", after(2)), idle("later", after(9))):
         await ledger.start(new(value))
+
     assert await ledger.release_due(after(5), limit=1) == 1
     assert [each.saga.id for each in await peer.claim(now=after(9), limit=9, held=frozenset({"foreign"}))] == ["due"]
     assert [await ledger.release_due(after(5), limit=9) for _ in range(2)] == [1, 0]
+
     (queued,) = await peer.claim(now=after(9), limit=9, held=frozenset({"foreign", "due"}))
     assert queued.saga.id == "queued"
     assert queued.waits_for == from_column("shop")

@@ -135,6 +135,7 @@ async def test_unstorable_text_is_cleaned(ledger: Ledger) -> None:
 async def test_audit_log_can_leave_out_routine_aborts(ledger: Ledger, monkeypatch, limit, scan_limit) -> None:
     monkeypatch.setattr(dead_letters, "AUDIT_SCAN_LIMIT", scan_limit)
     driver = {"details": '{"driver": 1}'}
+
     parent = {"actor": "saga:order-1"}
     for number, changes in enumerate(({}, driver, parent, driver, {}, {"actor": "sagan"}, parent, driver)):
         await ledger.put_audit(dataclasses.replace(entry("", number), saga_id=None, verb="AbortSaga", **changes))
@@ -145,6 +146,7 @@ async def test_audit_log_can_leave_out_routine_aborts(ledger: Ledger, monkeypatc
         found += [each.id for each in page.entries]
         if (before := page.next) is None:
             break
+
     assert found == ["audit-5", "audit-4", "audit-0"]
     assert len((await ledger.list_audit_entries(None, limit=9, before=None)).entries) == 8
 
@@ -155,6 +157,7 @@ async def test_audit_log_is_paginated(ledger: Ledger) -> None:
         for verb in (1, 2):
             audit = entry(value.id, 10 * number + verb, time=after(verb))
             await ledger.append_command(write(retried(value, time=after(9)), 1 + verb), audit)
+
     found: list[str] = []
     page = await ledger.list_audit_entries(None, limit=3, before=None)
     while True:
@@ -162,6 +165,7 @@ async def test_audit_log_is_paginated(ledger: Ledger) -> None:
         if page.next is None:
             break
         page = await ledger.list_audit_entries(None, limit=3, before=page.next)
+
     assert found == ["audit-22", "audit-12", "audit-21", "audit-11"]
     one = await ledger.list_audit_entries(SagaId("order-2"), limit=9, before=None)
     assert [each.id for each in one.entries] == ["audit-22", "audit-21"]
@@ -175,9 +179,11 @@ async def test_a_compensated_saga_with_steps_left_is_claimed(storage: LedgerStor
     await put(ledger, ended)
     await put(ledger, replace(ended, id=SagaId("order-2"), due_time=None))
     assert [found.saga.id for found in await ledger.claim(now=after(20), limit=5, held=NOBODY)] == ["order-1"]
+
     await storage.crash(ledger)
     again = await opened(storage, NodeId("node-2"))
     claimed = await again.claim(now=after(30), limit=5, held=NOBODY)
+
     assert [(found.saga.id, found.owner) for found in claimed] == [("order-1", "node-2")]
     assert await again.load(SagaId("order-2")) == stored(replace(ended, id=SagaId("order-2"), due_time=None), 2)
     await again.close()
@@ -189,12 +195,14 @@ async def test_incarnations_are_listed(storage: LedgerStorage) -> None:
     await storage.crash(ledger)
     again = await opened(storage, NodeId("node-2"))
     rows = await again.list_nodes()
+
     assert [(row.node_id, row.heartbeat_time, row.fenced) for row in rows] == [
         ("node-2", None, False),
         ("node-1", after(4), True),
     ]
     assert rows[0].started_time >= rows[1].started_time
     assert list(again.crashed_nodes) == ([] if again.shared else ["node-1"])
+
     await again.close()
     third = await opened(storage, NodeId("node-3"))
     assert not third.crashed_nodes
@@ -215,6 +223,7 @@ async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, sta
     """S11."""
     seen = replace(saga("order-1"), intents=NO_INTENTS)
     row = parked("order-1").intents[0]
+
     await ledger.start(new(seen))
     rows = () if state is None else (replace(row, state=state, response=response),)
     newer = replace(seen, intents=IndexedIntents.of(rows), unproven=True, abort_requested=aborted)
@@ -223,6 +232,7 @@ async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, sta
     stale = Write(saga=replace(seen, intents=IndexedIntents.of(signal)), seen_version=1, intents=signal, is_signal=True)
     with nullcontext() if accepted else pytest.raises(SupersededError):
         assert await ledger.append_command(stale, entry("order-1")) == 3
+
     found = (await ledger.load(SAGA)).saga
     assert found.unproven
     assert [(each.state, each.response) for each in found.intents] == [
@@ -272,8 +282,10 @@ async def test_report_of_a_child_is_stored_without_an_audit_entry(ledger: Ledger
     changed = replace(
         changed, intents=IndexedIntents.of([*others, call]), links=Links(parent=link, reported="why", notified=1)
     )
+
     assert await ledger.append_command(write(changed, 2), None) == 3
     assert await ledger.load(SAGA) == stored(changed, 3)
     assert (await ledger.list_audit_entries(SAGA, limit=10, before=None)).entries == ()
+
     with pytest.raises(SupersededError):
         await ledger.append_command(write(changed, 2), None)

@@ -88,14 +88,18 @@ async def test_corrupt_definition_time_allows_new_versions(storage: LedgerStorag
     elif isinstance(storage, PostgresStorage):
         with psycopg.connect(storage.url) as connection:
             connection.execute("UPDATE saga_definition SET created_time = %s", (("infinity", "-infinity")[number],))
+
     stored = [
         await ledger.put_definition(dataclasses.replace(DEFINITION, version=DefinitionVersion(each)))
         for each in ("1a", "2b")
     ]
+
     assert [each.version for each in stored] == ["1a", "2b"]
     assert stored[0].created_time < stored[1].created_time
+
     with pytest.raises(UnreadableDefinitionError):
         await ledger.put_definition(DEFINITION)
+
     await ledger.heartbeat(after(1))
     await ledger.close()
 

@@ -37,12 +37,14 @@ async def test_open_dead_letters_are_listed_oldest_first(ledger: Ledger) -> None
     settled = await put(ledger, parked("order-9"))
     await ledger.append_command(write(retried(settled, time=after(9)), 2), entry("order-9"))
     found: list[str] = []
+
     page = await ledger.list_dead_letters(LetterFilter(), limit=2, after=None)
     while True:
         found += [each.saga_id for each in page.letters]
         if page.next is None:
             break
         page = await ledger.list_dead_letters(LetterFilter(), limit=2, after=page.next)
+
     assert found == ["order-1", "order-2", "order-3"]
     everything = await ledger.list_dead_letters(LetterFilter(closed_too=True), limit=9, after=None)
     assert {each.saga_id for each in everything.letters} == {"order-1", "order-2", "order-3", "order-9"}
@@ -55,11 +57,13 @@ async def test_dead_letters_are_filtered_and_grouped(ledger: Ledger) -> None:
     refused = letter("order-7", reason=DeadLetterReason.REFUSED, time=after(1))
     await put(ledger, parked("order-7", refused, code="NOT_FOUND"))
     groups = await ledger.group_dead_letters(LetterFilter())
+
     assert [(each.method, each.reason, each.last_code, each.count, each.oldest_time) for each in groups] == [
         (METHOD, DeadLetterReason.BUDGET_SPENT, "UNAVAILABLE", 3, after(0)),
         (METHOD, DeadLetterReason.REFUSED, "NOT_FOUND", 1, after(1)),
     ]
     assert [each.newest_time for each in groups] == [after(2), after(1)]
+
     for wanted, expected in (
         (LetterFilter(saga_id=SagaId("order-1")), {"order-1"}),
         (LetterFilter(reasons=frozenset({DeadLetterReason.REFUSED})), {"order-7"}),
@@ -79,12 +83,14 @@ async def test_filters_and_groups_by_participant_step_and_definition(ledger: Led
             ledger,
             replace(found, intents=IndexedIntents.of([replace(found.intents[0], step=step, participant=participant)])),
         )
+
     assert [each.count for each in await ledger.group_dead_letters(LetterFilter())] == [3]
     groups = await ledger.group_dead_letters(LetterFilter(), detailed=True)
     assert [(each.participant, each.step, each.definition_name, each.count) for each in groups] == [
         ("post", "ship", "order", 2),
         ("", "shipping", "order", 1),
     ]
+
     for wanted, participants in (
         (LetterFilter(participant="post"), ["post", "post"]),
         (LetterFilter(participant=""), [""]),
@@ -114,15 +120,18 @@ async def test_put_dead_letter_without_decision(ledger: Ledger) -> None:
     await ledger.start(new(saga("order-1")))
     failed = DeadLetterReason.DRIVER_FAILED
     opened_id = await ledger.put_dead_letter(SagaId("order-1"), reason=failed, last_error="boom\0", now=after(3))
+
     assert opened_id == "order-1/-/-/1"
     assert await ledger.put_dead_letter(SagaId("order-1"), reason=failed, last_error="boom", now=after(4)) is None
     assert await ledger.put_dead_letter(SagaId("order-2"), reason=failed, last_error="boom", now=after(4)) is None
+
     found = await ledger.load(SagaId("order-1"))
     assert found is not None
     assert found.version == 2
     assert found.saga.attention_required
     assert found.saga.state == SagaState.RUNNING
     assert [(each.id, each.reason, each.step) for each in found.saga.dead_letters] == [(opened_id, failed, None)]
+
     closed = replace(found.saga, dead_letters=tuple(replace(x, closed_time=after(5)) for x in found.saga.dead_letters))
     await ledger.append_command(write(closed, 2), entry("order-1"))
     again = await ledger.put_dead_letter(SagaId("order-1"), reason=failed, last_error="boom", now=after(6))
@@ -137,11 +146,13 @@ async def test_unreadable_saga_is_dead_lettered_once(storage: LedgerStorage) -> 
     storage.make_unreadable("order-1")
     claimed = await ledger.claim(now=after(9), limit=5, held=NOBODY)
     assert [found.saga.id for found in claimed] == ["order-2"]
+
     await ledger.claim(now=after(70_000_000), limit=5, held=frozenset({SagaId("order-2")}))
     page = await ledger.list_dead_letters(LetterFilter(), limit=9, after=None)
     assert [(each.saga_id, each.letter.reason, each.method, each.last_code) for each in page.letters] == [
         ("order-1", DeadLetterReason.UNREADABLE, "", "")
     ]
+
     (group,) = await ledger.group_dead_letters(LetterFilter())
     assert group.method == ""
     assert group.count == 1

@@ -131,13 +131,16 @@ async def test_nothing_is_deleted_after_a_restore_or_by_a_fenced_node(storage):
     ledger = await opened(storage)
     await store(ledger, "o")
     assert await pages(ledger) == [["o"]]
+
     key = HoldKey(HoldScope.EVERYTHING)
     hold = Hold(key=key, reason="restore", actor="", claimed_actor="", created_time=after(2), after_restore=True)
     await ledger.place_hold(hold, dataclasses.replace(entry(""), saga_id=None))
     assert not await ledger.delete_expired(["o"], written_before=CUTOFF)
+
     await ledger.release_hold(key, dataclasses.replace(entry("", 2), saga_id=None))
     storage.fence(NODE)
     with pytest.raises(NodeFencedError):
         await ledger.delete_expired(["o"], written_before=CUTOFF)
+
     assert await ledger.load("o") is not None
     await storage.crash(ledger)

@@ -240,10 +240,12 @@ async def test_progress_of_a_child_counts_for_the_parent_that_only_waits(
     own = {"busy": (), "busy~kid": (), "stuck": (), "calls": (intent("pay"),), "waits": (signal,)}
     sagas = [replace(saga(name), intents=IndexedIntents.of([child, *others])) for name, others in own.items()]
     sagas += [saga("stuck~kid"), saga("detaches")]
+
     busy = ("busy~kid~kid", "calls~kid", "waits~kid", "detaches~kid", "stuck2")
     for each in (*sagas, *(saga(name, time=after(600)) for name in busy)):
         await ledger.start(new(replace(each, labels=labels)))
     found = await listed(ledger, SagaFilter(stalled_since=after(500), labels=labels), limit=LIMIT)
+
     assert sorted(found) == ["calls", "detaches", "stuck", "stuck~kid", "waits"]
 
 

@@ -56,9 +56,11 @@ async def test_unloaded_sagas_are_not_written_and_wake_when_due(storage, hand_ov
     before = [await first.load(saga_id) for saga_id in sagas]
     second = await hand_over(first)
     await second.reschedule_future(after(1))
+
     assert await claim(second, after(1), room=ClaimQuota(each=9, left={HOLD: 0, QUOTA: 0})) == []
     assert [await second.load(saga_id) for saga_id in sagas] == [replace(each, owner=None) for each in before]
     assert (await second.measure(after(1))).oldest_due_time == START
+
     woken = {each.saga.id: (each.owner, each.version, each.crash_count) for each in await claim(second, LATER)}
     assert woken == dict.fromkeys(sagas.keys() - {"parked"}, ("node-2", 2, 0))
     with pytest.raises(SupersededError):
@@ -75,6 +77,7 @@ async def test_interrupted_sagas_are_found_on_every_page(storage, hand_over, mon
         for number in range(3):
             await first.start(new(replace(unloaded(f"{state}-{number}-unloaded"), state=state)))
             interrupted.append(replace(saga(f"{state}-{number}", due_time=LATER), state=state))
+
     await asyncio.gather(*(first.start(new(each)) for each in interrupted))
     second = await hand_over(first)
     assert {each.saga.id for each in await claim(second, after(1))} == {each.id for each in interrupted}

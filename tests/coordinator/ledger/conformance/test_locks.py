@@ -211,9 +211,11 @@ async def test_a_claim_finds_the_grant_that_a_dead_node_owes(storage):
     await queues.start("second", "a")
     await queues.grant()
     assert not (await queues.ledger.claim(now=after(3), limit=10, held=frozenset())).locks_pending
+
     await queues.end("first")
     await storage.crash(queues.ledger)
     queues.ledger = await opened(storage, NodeId("node-2"))
+
     assert (await queues.ledger.claim(now=after(3), limit=10, held=frozenset())).locks_pending
     assert await queues.grant() == ["second"]
     await queues.ledger.close()
@@ -356,6 +358,7 @@ async def test_random_histories_match_one_ordered_list(queues, seed):
     """After its passes, the ledger has granted exactly the sagas that no earlier unfinished saga overlaps."""
     draw = random.Random(seed)
     unfinished = {}
+
     holders = set()
     for number in range(80):
         if unfinished and draw.random() < 0.45:
@@ -368,6 +371,7 @@ async def test_random_histories_match_one_ordered_list(queues, seed):
             unfinished[saga_id] = set(draw.sample("abcdef", draw.randint(1, 3)))
             if await queues.start(saga_id, sorted(unfinished[saga_id])):
                 holders.add(saga_id)
+
         if number % 3 == 0:
             holders.update(await queues.grant())
         earlier = set()
@@ -376,6 +380,7 @@ async def test_random_histories_match_one_ordered_list(queues, seed):
             if earlier.isdisjoint(accounts):
                 first_everywhere.add(saga_id)
             earlier |= accounts
+
         assert holders == first_everywhere if number % 3 == 0 else holders <= first_everywhere
 
 

@@ -107,6 +107,7 @@ async def test_a_queue_decides_whether_its_sagas_are_stalled(ledger: Ledger) -> 
         "failing": (ledger_queue, [replace(unsent, last_code="INTERNAL")], 4),
         "held": (hold, [unsent], 5),
     }
+
     for name, (waits_for, intents, time) in sagas.items():
         written = replace(saga(name, time=after(time)), intents=IndexedIntents.of(intents), due_time=after(0))
         written = replace(written, updated_time=after(time + len(intents)))
@@ -120,6 +121,7 @@ async def test_a_queue_decides_whether_its_sagas_are_stalled(ledger: Ledger) -> 
     assert await stalled(stuck=frozenset({queue}), stuck_ledger_queues=frozenset({ledger_queue.name})) == set(sagas) - {
         "held"
     }
+
     stuck = QueueStates(stuck=frozenset({queue}), stuck_ledger_queues=frozenset({ledger_queue.name}))
     assert await stalled_ids(ledger, queues=stuck, without_waits=True) == set(sagas) - {"held"}
     assert (await ledger.measure(after(50))).oldest_stalled_time == after(1)
@@ -151,9 +153,11 @@ async def test_calls_that_are_retried_are_counted_unless_a_queue_has_them(ledger
         "in-a-queue": (replace(failed, next_attempt_time=after(20)), ledger_queue, 20),
         "in-line-in-memory": (replace(failed, next_attempt_time=after(1), waits_for="a slot"), None, 60),
     }
+
     for name, (pending, waits_for, due) in sagas.items():
         written = replace(saga(name), intents=IndexedIntents.of([pending]), due_time=after(due))
         await ledger.start(replace(new(written), waits_for=waits_for))
+
     assert await ledger.retries(after(50)) == {
         ("mail", "m.Mail/Send"): (3, after(0), "INTERNAL"),
         ("", "m.Mail/Send"): (1, after(1), ""),

@@ -37,6 +37,7 @@ async def test_writes_survive_a_crash(storage: LedgerStorage) -> None:
     await storage.crash(ledger)
     again = await opened(storage, NEXT)
     released = replace(changed, due_time=changed.updated_time)
+
     assert await again.load(SagaId("order-1")) == replace(stored(released, 3, owner=None), crash_count=1)
     assert await again.get_definition("order", None) == DEFINITION
     await again.close()
@@ -56,6 +57,7 @@ async def test_open_releases_the_sagas_of_older_incarnations(storage: LedgerStor
     await storage.crash(ledger)
     again = await opened(storage, NEXT)
     claimed = await again.claim(now=after(20), limit=10, held=NOBODY)
+
     assert {found.saga.id for found in claimed} == {"order-1", "order-2"}
     assert {found.owner for found in claimed} == {NEXT}
     assert await again.load(SagaId("order-3")) == stored(ended, 2)
@@ -138,8 +140,10 @@ async def test_unreadable_saga_blocks_no_other(storage: LedgerStorage) -> None:
     storage.make_unreadable("order-0")
     again = await opened(storage, NEXT)
     assert await again.claim(now=after(5), limit=1, held=NOBODY) == []
+
     (found,) = await again.claim(now=after(5), limit=1, held=NOBODY)
     assert found.saga.id == "order-1"
+
     page = await again.list_sagas(SagaFilter(), limit=10, before=None)
     assert isinstance(page, Page)
     assert "order-2" in [found.saga.id for found in page.sagas]

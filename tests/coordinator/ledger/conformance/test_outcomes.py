@@ -16,12 +16,14 @@ async def test_buckets_are_half_open_and_unfinished_sagas_count_at_any_age(ledge
     request.start_time.FromMicroseconds(after(10))
     request.end_time.FromMicroseconds(after(30))
     assert not (await saga_statistics(ledger, request)).definitions
+
     failure = replace(full("any").failure, time=after(100))
     starts = {"COMMITTED": (9, 10, 19, 20, 30), "COMPENSATED": (5, 21, 22, 29), "RUNNING": (0, 15)}
     for state, times in starts.items():
         for time in times:
             ended = {"failure": failure, "ended_time": after(100 + time)} if state == "COMPENSATED" else {}
             await ledger.start(new(replace(saga(f"s{time}", time=after(time)), state=SagaState(state), **ended)))
+
     (row,) = (await saga_statistics(ledger, request)).definitions
     assert row.definition_name == "order"
     assert row.committed_counts == [2, 1]

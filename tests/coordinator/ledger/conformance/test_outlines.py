@@ -31,16 +31,19 @@ async def test_outline_omits_the_payloads_of_large_rows(ledger, method):
     small = replace(intent("ship"), request=b"x" * INLINE_BYTES)
     late = replace(letter("s"), report=LARGE)
     intents = IndexedIntents.of([answered, pending, small])
+
     await ledger.start(new(replace(saga("s"), input=LARGE, intents=intents, dead_letters=(late,))))
     if method == "request_abort":
         found = (await ledger.request_abort("s", failure=cause(), audit=entry("s"))).stored
     else:
         found = await getattr(ledger, method)("s")
+
     assert [*found.saga.intents] == [replace(answered, request=b"", response=b""), replace(pending, request=b""), small]
     assert found.saga.input == LARGE
     assert [*found.saga.dead_letters] == [replace(late, report=b"")]
     assert found.omitted_intents == {answered.key: len(LARGE) + 2, pending.key: INLINE_BYTES + 1}
     assert found.omitted_bytes == sum(found.omitted_intents.values()) + len(LARGE)
+
     whole = await ledger.load("s")
     assert whole.omitted_bytes == 0
     assert [*whole.saga.intents] == [answered, pending, small]
@@ -65,6 +68,7 @@ async def test_outline_omits_the_large_requests_of_client_steps(storage):
     await ledger.append(Write(saga=value, seen_version=1, steps=(small, large)))
     found = await ledger.load_outline("s")
     await ledger.close()
+
     assert [*found.saga.plan.added.values()] == [small, replace(large, request=b"", compensation_request=b"")]
     assert found.omitted_bytes == len(LARGE) + 2
     assert found.omitted_intents == {}

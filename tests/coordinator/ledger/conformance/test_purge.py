@@ -112,8 +112,10 @@ async def test_only_old_finished_sagas_are_purged(ledger: Ledger) -> None:
         replace(ended("apologises", time=after(1), state=SagaState.COMPENSATED), due_time=after(2)),
         ended("young", time=after(10)),
     )
+
     for value in (*kept, ended("old", time=after(9))):
         await put(ledger, value)
+
     assert await ledger.purge(ended_before=after(10), limit=10) == 1
     assert await is_purged(ledger, "old")
     assert not any([await is_purged(ledger, value.id) for value in kept])

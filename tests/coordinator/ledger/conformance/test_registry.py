@@ -79,6 +79,7 @@ async def test_definitions_in_pages(ledger: Ledger) -> None:
             replace(DEFINITION, name=f"saga-{number % 3}", version=version, created_time=after(1 + number // 2))
         )
         await ledger.put_definition(stored[-1])
+
     found: list[StoredDefinition] = []
     before: tuple[Instant, str, DefinitionVersion] | None = None
     sizes: list[int] = []
@@ -87,6 +88,7 @@ async def test_definitions_in_pages(ledger: Ledger) -> None:
         found += page.definitions
         sizes.append(len(page.definitions))
         before = page.next
+
     assert sizes == [3, 3, 2]
     assert {(each.name, each.version): each for each in found} == {(each.name, each.version): each for each in stored}
     assert [each.created_time for each in found] == sorted((each.created_time for each in stored), reverse=True)
@@ -109,6 +111,7 @@ async def test_participants_and_their_instances(ledger: Ledger) -> None:
     await ledger.put_participant(changed, second)
     await ledger.put_participant(changed, renewed)
     participants, instances = await ledger.participants()
+
     assert list(participants) == [replace(SHOP, name="bank"), replace(changed, created_time=after(1))]
     assert list(instances) == [replace(FIRST, participant="bank"), renewed, second]
 
@@ -154,13 +157,17 @@ async def test_default_version_of_an_operator_stays(ledger: Ledger) -> None:
     second = replace(DEFINITION, version="2")
     third = replace(DEFINITION, version="3")
     assert await ledger.default_version("missing") is None
+
     await ledger.put_definition(second, registrant=registrant("web", 1, may_replace=False))
     assert await ledger.default_version("order") == (DEFINITION.version, "")
+
     await ledger.put_definition(second, registrant=registrant("shop", 2))
     assert await ledger.default_version("order") == ("2", "shop")
+
     for _ in range(2):  # a resend
         await ledger.put_definition(second, make_default=True, registrant=registrant(OPERATOR, 3))
     await ledger.put_definition(third, make_default=True, registrant=registrant("shop", 4))
+
     assert await ledger.default_version("order") == ("2", OPERATOR)
     assert (await ledger.get_definition("order", None)).version == "2"
     assert ['"made_default": true' in each.details for each in await audit_log(ledger)] == [False, True, True, False]

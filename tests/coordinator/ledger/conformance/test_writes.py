@@ -51,9 +51,11 @@ async def test_every_field_survives(ledger: Ledger) -> None:
         tracestate=everything.tracestate,
         baggage=everything.baggage,
     )
+
     await ledger.start(new(begun))
     decision = replace(write(everything, 1), intents=everything.intents, dead_letters=everything.dead_letters)
     await ledger.append(decision)
+
     assert await ledger.load(SAGA) == stored(everything, 2)
 
 
@@ -172,8 +174,10 @@ async def test_one_nul_among_64_sagas(ledger: Ledger) -> None:
     changed = replace(decisions[9].saga, intents=IndexedIntents.of([bad, decisions[9].intents[1]]))
     decisions[9] = write(changed, 1)
     assert await asyncio.gather(*(ledger.append(decision) for decision in decisions)) == [2] * 64
+
     found = await ledger.load(SagaId("order-9"))
     assert found is not None
+
     text = found.saga.intents[0].last_error
     assert text.startswith("before")
     assert text.endswith("end")
@@ -197,6 +201,7 @@ async def test_fenced_node_cannot_write(storage: LedgerStorage) -> None:
     value = saga("order-1")
     await ledger.start(new(value))
     storage.fence(NODE)
+
     for attempt in (
         ledger.append(write(advanced(value, "authorize", time=after(1)), 1)),
         ledger.start(new(saga("order-2"))),
@@ -206,8 +211,10 @@ async def test_fenced_node_cannot_write(storage: LedgerStorage) -> None:
     ):
         with pytest.raises(NodeFencedError, match=NODE):
             await attempt
+
     assert await ledger.load(SAGA) == stored(value, 1)
     assert await ledger.load(SagaId("order-2")) is None
+
     await storage.crash(ledger)
     again = storage.ledger()
     await again.open(NodeId("node-2"), plans=plan_of)

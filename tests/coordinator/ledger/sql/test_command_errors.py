@@ -83,14 +83,17 @@ async def test_dead_letter_is_reported_once(tmp_path: Path) -> None:
         dialect(path, factory=faulty(fault)), letters_opened=lambda reason, count: reported.append((reason, count))
     )
     await ledger.open(NODE, plans=plan_of)
+
     await ledger.put_definition(DEFINITION)
     failed = DeadLetterReason.DRIVER_FAILED
     unreadable = DeadLetterReason.UNREADABLE
     await ledger.start(new(saga("order-1")))
     fault.after = 1
     opened = await ledger.put_dead_letter(SAGA, reason=failed, last_error="boom", now=after(3))
+
     assert opened == "order-1/-/-/1"
     assert await ledger.put_dead_letter(SAGA, reason=failed, last_error="boom", now=after(4)) is None
+
     fault.after = 1
     await ledger.report_unreadable({SAGA: UnreadableSagaError("odd")}, after(5))
     await ledger.report_unreadable({SAGA: UnreadableSagaError("odd")}, after(6))
@@ -104,13 +107,16 @@ async def test_abort_of_locked_saga_delays_no_other(postgres_ledger: str) -> Non
     ledger, _ = await open_server(postgres_ledger)
     for name in ("order-1", "order-2"):
         await ledger.start(new(saga(name)))
+
     with operator(postgres_ledger, LOCK):
         aborting = asyncio.ensure_future(ledger.request_abort(SAGA, failure=cause(), audit=entry("order-1")))
         value = saga("order-2")
         for version, step in enumerate(("authorize", "ship"), start=1):
             value = advanced(value, step, time=after(version))
             await ledger.append(decision(value, version))
+
         assert not aborting.done()
+
     answer = await aborting
     assert answer is not None
     assert answer.accepted

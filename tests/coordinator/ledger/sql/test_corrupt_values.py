@@ -51,6 +51,7 @@ async def test_corrupt_write_count_triggers_reload(tmp_path: Path) -> None:
         outside.execute("UPDATE saga SET version = 'many' WHERE id = 'bad'")
         outside.execute("UPDATE saga SET version = 2.5 WHERE id = 'worse'")
     counts = await ledger.write_counts([SagaId("bad"), SagaId("worse"), SagaId("good")])
+
     assert counts[SagaId("good")] == 1
     assert min(counts[SagaId("bad")], counts[SagaId("worse")]) > 1
     await ledger.close()

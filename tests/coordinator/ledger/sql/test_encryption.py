@@ -67,14 +67,17 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
     async with in_process_coordinator(tmp_path, ledger_url=store.url, encryption_key_file=str(store.key_file)) as node:
         server = ParticipantServer("steps", coordinator=node.address)
         server.add(NamedSteps())
+
         async with server:
             await node.client.run(
                 steps("a", "rejected"), ScenarioInput(note=CANARY), saga_id="declared", metadata={"x-tenant": CANARY}
             )
+
             with pytest.raises(StepRejected):  # the SDK derives the abort's reason from this error
                 async with node.client.open() as saga, saga.effect("e", undo=drop) as effect:
                     effect.reject(CANARY)
             assert saga.outcome.failure.message == "StepRejected: REJECTED at step e"
+
             driver = await RawClient(node.channel).open()
             await driver.execute("a", request=packed(DoRequest(name=CANARY)))
             await driver.announce("b")
@@ -83,13 +86,16 @@ async def test_canary_never_reaches_the_database(store, tmp_path):
             await operator.TerminateSaga(operator_pb2.TerminateSagaRequest(saga_id="s", reason="test"))
             await driver.report("b", f"{CANARY}-again")  # opens a dead letter that holds the report
             letter = (await operator.ListDeadLetters(operator_pb2.ListDeadLettersRequest())).dead_letters[-1]
+
             assert letter.reason == letter.REASON_LATE_REPORT
             assert letter.last_error.isprintable()
             assert CANARY in str(await driver.get())
             assert (await node.client.get("declared")).metadata["x-tenant"] == CANARY
             assert "out of stock" in str(await node.client.get("declared"))
+
     assert CANARY not in store.dump()
     assert "out of stock" not in store.dump()
+
     store.reencrypt("none", store.key_file.read_text())
     assert CANARY in store.dump()
 
@@ -103,13 +109,16 @@ async def test_rotation_keeps_every_row_readable(store):
         if name == "b":
             assert "node b still writes with another key" in store.reencrypt(NEW, OLD)
         await ledger.close()
+
     assert "needs only the first key" in store.reencrypt(NEW, OLD)
     assert "Rewrote 0 rows" in store.reencrypt(NEW)
     assert "«carrier»" not in store.dump()
     assert "private-" not in store.dump()
+
     ledger = await store.open("d", NEW)
     loaded = [(await ledger.load(name)).saga for name in "abc"]
     await ledger.close()
+
     for saga in loaded:
         for field in ("input", "output", "failure", "intents", "dead_letters"):
             assert getattr(saga, field) == getattr(full(saga.id), field)

@@ -46,15 +46,19 @@ async def test_a_second_process_is_refused_until_the_first_is_killed(tmp_path: P
     with start_holder(path) as holder:
         assert holder.stdout is not None
         assert await asyncio.to_thread(holder.stdout.readline) == b"holding\n"
+
         ledger = SqlLedger(dialect(path))
         with pytest.raises(LedgerLockedError) as caught:
             await ledger.open(NodeId("node-2"), plans=plan_of)
+
         assert f"{path}.lock" in str(caught.value)
         assert f"process {holder.pid}" in str(caught.value)
         assert "Stop that process" in str(caught.value)
+
         holder.send_signal(signal.SIGKILL)
         await asyncio.to_thread(holder.wait)
         await ledger.open(NodeId("node-2"), plans=plan_of)
         (found,) = await ledger.claim(now=after(1), limit=5, held=frozenset())
+
         assert found.saga.id == SagaId("order-1")
         await ledger.close()

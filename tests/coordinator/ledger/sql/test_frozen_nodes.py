@@ -55,6 +55,7 @@ async def test_node_that_froze_within_a_statement_is_fenced(postgres_ledger, ope
         writing = asyncio.create_task(frozen.heartbeat(after(1)))
         await proxy.frozen.wait()
         writing.cancel()
+
         async with asyncio.timeout(20):
             while ask(postgres_ledger, "SELECT node_id FROM node WHERE fenced") != [(NODE,)]:
                 with suppress(LedgerUnavailableError):

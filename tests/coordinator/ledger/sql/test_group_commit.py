@@ -103,6 +103,7 @@ async def test_late_decisions_join_the_open_batch(tmp_path: Path) -> None:
     for _ in range(3):
         await asyncio.sleep(0)  # on their way to the writer
     may_go_on.set()
+
     assert await first == 2
     assert [(await other).started for other in others] == [True, True]
     assert await too_late == 3

@@ -42,9 +42,11 @@ async def test_transaction_pooling_leaves_no_session_state(postgres, postgres_da
         ask(url, "CREATE TEMPORARY TABLE saga (id integer)")
         ledger = open_ledger(url, schema="amends")
         await ledger.open(NODE, plans=plan_of)
+
         for number in range(8):  # By default psycopg prepares a statement after five executions.
             await asyncio.gather(*(assert_round_trip(ledger, f"{name}-{number}") for name in "ab"))
         assert session_states(url, 3) == clean
+
         await ledger.close()
         assert session_states(url, 3) == clean
 
@@ -93,6 +95,7 @@ async def test_role_that_another_client_left_behind_is_ignored(postgres, postgre
     upgrade(shop_url, schema=schema)
     if "AUTHORIZATION" in leaked:
         ask(postgres_database, "ALTER ROLE shop SUPERUSER")
+
     with pgbouncer(postgres, shop_url, pool_size=1) as url:
         ask(url, leaked)
         state = ask(url, ROLES)
@@ -100,8 +103,10 @@ async def test_role_that_another_client_left_behind_is_ignored(postgres, postgre
         ledger = open_ledger(url, schema=schema)
         await ledger.open(NODE, plans=plan_of)
         await assert_round_trip(ledger, "a")
+
         await ledger.close()
         assert ask(url, ROLES) == state
+
     assert ask(postgres_database, OWNERS) == [(schema or "public", "shop")]
 
 
@@ -116,16 +121,20 @@ async def test_deliberate_role_survives_a_later_set(postgres, postgres_database,
     if source == "ALTER ROLE":
         ask(postgres_database, "ALTER ROLE shop SET role = keeper")
     connect_query = "SET ROLE keeper" if source == "connect_query" else ""
+
     with pgbouncer(postgres, shop_url, pool_size=1, connect_query=connect_query) as url:
         upgrade(url)
         ledger = open_ledger(url)
         await ledger.open(NODE, plans=plan_of)
         await assert_round_trip(ledger, "a")
+
         ask(url, leaked)
         state = ask(url, ROLES)
         await assert_round_trip(ledger, "b")
+
         await ledger.close()
         assert ask(url, ROLES) == state
+
     assert ask(postgres_database, OWNERS) == [("keeper", "keeper")]
 
 

@@ -72,6 +72,7 @@ async def test_lost_commit_response(postgres_ledger: str, hook: Callable[[Connec
     values = await started(ledger, 10)
     dialect.committed = times(2, hook) if hook is lose_response else None
     dialect.committing = times(2, hook) if hook is end_session else None
+
     changed = [advanced(value, "authorize", time=after(1)) for value in values]
     assert await asyncio.gather(*(ledger.append(write(value, 1)) for value in changed)) == [2] * 10
     assert [await ledger.load(value.id) for value in changed] == [stored(value, 2) for value in changed]
@@ -106,18 +107,23 @@ async def test_lost_commit_response_then_abort(postgres_ledger: str) -> None:
     changed = advanced(value, "authorize", time=after(1))
     decision = write(changed, 1)
     dialect.committed = lose_response
+
     with pytest.raises(LedgerUnavailableError):
         await ledger.append(decision)
+
     dialect.committed = None
     failure = Failure(step=None, reason="ABORTED", status_code="", message="a person asked", time=after(2))
     audit = AuditEntry(
         id="audit-1", saga_id=value.id, dead_letter_id=None, verb="AbortSaga", actor="ada", claimed_actor="",
         reason="", details="{}", created_time=after(2),
     )  # fmt: skip
+
     answer = await ledger.request_abort(value.id, failure=failure, audit=audit)
+
     assert answer is not None
     assert answer.accepted
     assert await ledger.append(decision) == 2
+
     with pytest.raises(SupersededError) as superseded:
         await ledger.append(write(advanced(changed, "ship", time=after(3)), 2))
     assert superseded.value.current.version == 3
@@ -165,6 +171,7 @@ async def test_invalid_data_fails_only_its_decision(postgres_ledger: str) -> Non
         changed = replace(decisions[number].saga, intents=IndexedIntents.of(intents[:1]))
         decisions[number] = Write(saga=changed, seen_version=1, intents=intents)
     results = await asyncio.gather(*(ledger.append(decision) for decision in decisions), return_exceptions=True)
+
     refused = {number: result for number, result in enumerate(results) if result != 2}
     assert set(refused) == set(bad)
     for number, error in refused.items():
@@ -180,17 +187,21 @@ async def test_separate_statements_store_every_column(postgres_ledger, monkeypat
     """Only decisions that the batch statement leaves out take this path, so few other tests write through it."""
     monkeypatch.setattr(postgresql, "batch_statement", lambda *_: None)
     monkeypatch.setattr(multi_row, "MAX_ROWS", 2)
+
     ledger, _ = await open_server(postgres_ledger)
     values = await started(ledger, 5)
+
     changed = [full(value.id) for value in values[:3]] + [advanced(each, "ship", time=after(1)) for each in values[3:]]
     writes = [
         Write(saga=each, seen_version=1, intents=each.intents, dead_letters=each.dead_letters) for each in changed
     ]
     assert await asyncio.gather(*map(ledger.append, writes)) == [2] * 5
+
     unchangeable = {"labels": {}, "traceparent": "", "tracestate": "", "baggage": ""}
     assert [await ledger.load(each.id) for each in changed] == [
         stored(replace(each, **unchangeable), 2) for each in changed
     ]
+
     await ledger.start(new(full("full")))
     assert await ledger.load("full") == stored(full("full"), 1)
     with pytest.raises(WriteRefusedError, match="22001"):
@@ -218,6 +229,7 @@ async def test_server_outage(postgres: PostgresServer, postgres_ledger: str) -> 
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3)
     (value,) = await started(ledger, 1)
     postgres.kill()
+
     try:
         with pytest.raises(LedgerUnavailableError):
             await ledger.append(write(advanced(value, "authorize", time=after(1)), 1))
@@ -225,10 +237,12 @@ async def test_server_outage(postgres: PostgresServer, postgres_ledger: str) -> 
             await ledger.load(value.id)
     finally:
         postgres.start()
+
     await ledger.abandon()
     again = SqlLedger(FaultyDialect(postgres_ledger, lease_s=SHORT_LEASE_S))
     await again.open(NodeId("node-2"), plans=plan_of)
     found = await again.load(value.id)
+
     assert found == stored(value, 1)
     await again.close()
 
@@ -238,11 +252,13 @@ async def test_reads_reconnect(postgres_ledger: str) -> None:
     ledger, _ = await open_server(postgres_ledger)
     (value,) = await started(ledger, 1)
     assert await asyncio.gather(*(ledger.load(value.id) for _ in range(10))) == [stored(value, 1)] * 10
+
     ended = ask(
         postgres_ledger,
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = current_database() "
         "AND query = 'ROLLBACK'",
     )
+
     assert (True,) in ended, "readers end what they asked in a transaction that is rolled back"
     assert await asyncio.gather(*(ledger.load(value.id) for _ in range(10))) == [stored(value, 1)] * 10
     await ledger.close()
@@ -275,6 +291,7 @@ def test_transaction_settings(postgres_ledger: str) -> None:
     """S7: lock waits and idle transactions end within half a lease, and statements within one."""
     dialect = FaultyDialect(postgres_ledger, lease_s=4)
     engine = dialect.writer_engine()
+
     with engine.connect() as connection:
         dialect.begin_write(connection)
         found = {
@@ -284,6 +301,7 @@ def test_transaction_settings(postgres_ledger: str) -> None:
                 "tcp_user_timeout", "synchronous_commit", "TimeZone", "client_encoding",
             )
         }  # fmt: skip
+
     engine.dispose()
     assert found == {
         "lock_timeout": "1s",
@@ -315,14 +333,17 @@ async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: st
     ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0.3, lease_s=SHORT_LEASE_S)
     (value,) = await started(ledger, 1)
     decision = write(advanced(value, "authorize", time=after(1)), 1)
+
     with postgres.frozen():
         async with asyncio.timeout(20):
             results = await asyncio.gather(
                 ledger.append(decision), ledger.load(value.id), ledger.count_by_state(), return_exceptions=True
             )
+
             assert [type(result) for result in results] == [LedgerUnavailableError] * 3
             with pytest.raises(LedgerUnavailableError):
                 await ledger.close()
+
     again = SqlLedger(FaultyDialect(postgres_ledger, lease_s=SHORT_LEASE_S))
     await again.open(NodeId("node-2"), plans=plan_of)
     assert await again.load(value.id) is not None
@@ -339,11 +360,13 @@ async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledge
     try:
         ask(postgres_ledger, "ALTER SYSTEM SET synchronous_standby_names = 'absent'")
         ask(postgres_ledger, "SELECT pg_reload_conf()")
+
         for number in range(1_000):  # The setting takes a moment to apply.
             starting = asyncio.create_task(ledger.start(new(saga(f"s-{number}"))))
             await eventually(lambda task=starting: task.done() or waiting(), what="the start commits or waits")
             if first := waiting():
                 break
+
         ask(postgres_ledger, "SELECT pg_cancel_backend(%s)", *min(first))
         await eventually(lambda: starting.done() or waiting() - first, what="the start is resent")
         assert not starting.done()
@@ -351,6 +374,7 @@ async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledge
         ask(postgres_ledger, "ALTER SYSTEM RESET synchronous_standby_names")
         ask(postgres_ledger, "SELECT pg_reload_conf()")
         await ledger.close()
+
     assert (await starting).started
 
 

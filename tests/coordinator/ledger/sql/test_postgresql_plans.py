@@ -35,18 +35,22 @@ async def test_a_batch_takes_two_round_trips(postgres_ledger, tmp_path, size):
     old = [full(f"old-{number}") for number in range(size)]
     await asyncio.gather(*(ledger.start(new(value)) for value in old))
     earlier = len(connections)
+
     with (tmp_path / "trace").open("w") as trace:
         connections[-1].trace(trace.fileno())
         writes = (
             Write(saga=each, seen_version=1, intents=each.intents, dead_letters=each.dead_letters) for each in old
         )
         starts = (replace(new(saga(f"new-{number}")), participants=("bank",)) for number in range(size))
+
         await asyncio.gather(*map(ledger.append, writes), *map(ledger.start, starts), ledger.start(new(full("full"))))
         connections[-1].untrace()
+
     batches = len(connections) - earlier
     await ledger.close()
     messages = (tmp_path / "trace").read_bytes()
     preparations = messages.count(b'"COMMIT" 0')  # psycopg prepares COMMIT once per connection
+
     assert preparations <= 1
     assert messages.count(b"ReadyForQuery") - preparations == 2 * batches
     assert 1 <= batches <= 4  # decisions reach the writer in groups of 32
@@ -63,11 +67,13 @@ async def test_releasing_a_fenced_node_takes_eight_round_trips(postgres_ledger, 
     await survivor.open("survivor", plans=plan_of)
     dialect.committed = lambda connection: connections.append(connection.connection.driver_connection)
     assert await survivor.fence((await survivor.cluster()).members[0])
+
     connections[-1].prepare_threshold = None  # Preparing a statement takes a round trip, once per connection.
     with (tmp_path / "trace").open("w") as trace:
         connections[-1].pgconn.trace(trace.fileno())
         await survivor.release_orphans()
         connections[-1].pgconn.untrace()
+
     released = await survivor.load("interrupted")
     await survivor.close()
     assert released.owner is None
@@ -103,12 +109,14 @@ async def test_writes_use_the_primary_key_after_an_early_analyze(postgres_databa
     upgrade(postgres_database)
     ask(postgres_database, "ALTER TABLE saga SET (autovacuum_enabled = false)")
     monkeypatch.setattr(postgresql, "REPLAN_INTERVAL_S", 0)
+
     ledger, dialect = await open_server(postgres_database)
     for number in range(12):
         if number == analysed_rows:
             ask(postgres_database, "ANALYZE saga, intent")
         await ledger.start(new(saga(f"early-{number}")))
         await advance(ledger, f"early-{number}")
+
     await asyncio.gather(*(ledger.start(new(saga(f"late-{number}"))) for number in range(1_000)))
     rows_read = (
         "SELECT relname, pg_stat_get_xact_numscans(oid), pg_stat_get_xact_tuples_returned(oid) FROM pg_class "
@@ -120,6 +128,7 @@ async def test_writes_use_the_primary_key_after_an_early_analyze(postgres_databa
     dialect.committing = lambda connection: found.append(connection.exec_driver_sql(rows_read).all())
     await asyncio.gather(advance(ledger, "late-1"), advance(ledger, "late-2"), ledger.start(new(saga("last"))))
     await ledger.close()
+
     scanned = {name: rows for name, scans, rows in found[0] if scans}
     assert list(scanned) == ["pk_saga"]
     assert scanned["pk_saga"] < 30

@@ -39,6 +39,7 @@ async def test_commands_and_decisions_need_no_read_of_all_intents(tmp_path, deco
             found = await ledger.load("s")
             assert found.saga == change.saga
             assert found.version == count + 2
+
         assert not decoded
         await ledger.request_abort("s", failure=cause(), audit=entry("s", 99))
         assert (await ledger.load("s")).saga.abort_requested

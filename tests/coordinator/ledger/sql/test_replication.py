@@ -93,6 +93,7 @@ async def test_planned_switchover(servers, route, open_node):
     """S11: a read-only server gets no write and answers no read, even if its commits wait for nobody."""
     primary, standby = servers
     url, promote = route
+
     writer = await open_node(url)
     reader = await open_node(url, "node-2")
     await start(writer, "before")
@@ -101,8 +102,10 @@ async def test_planned_switchover(servers, route, open_node):
     primary.configure("synchronous_standby_names", "")
     with pytest.raises(LedgerUnavailableError, match="read-only"):
         await writer.start(new(saga("during")))
+
     with pytest.raises(LedgerUnavailableError, match="read-only"):
         await writer.put_definition(DEFINITION)
+
     promote()
     assert (await start(writer, "later")).started
     assert None not in await load_on_every_connection(reader, "later")
@@ -115,6 +118,7 @@ async def test_promotion_beside_a_running_primary(servers, route, open_node):
     """S11: nothing marks the old primary, but it has no standby. Nodes leave it, even those that only read."""
     _, standby = servers
     url, promote = route
+
     writer = await open_node(url)
     reader = await open_node(url, "node-2")
     await start(writer, "before")
@@ -122,6 +126,7 @@ async def test_promotion_beside_a_running_primary(servers, route, open_node):
         await load_on_every_connection(ledger, "before")
     promote()
     await start(writer, "later")
+
     assert saga_ids(standby) == ["before", "later"]
     for ledger in (writer, reader, await open_node(url, "node-3")):
         assert None not in await load_on_every_connection(ledger, "later")
@@ -152,6 +157,7 @@ async def test_readers_follow_the_writer_without_a_synchronous_standby(servers, 
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE query = 'COMMIT'",
         )
         await start(ledger, "later")
+
         assert saga_ids(standby) == ["later"]
         assert None not in await load_on_every_connection(ledger, "later")
 
@@ -225,6 +231,7 @@ async def test_nothing_is_acknowledged_from_unreplicated_rows(servers, open_node
     """S1, S11: a restart makes waiting commits visible. No read or resend returns until the standby has them."""
     primary, standby = servers
     assert set(CALLS) | MEMBERSHIP >= {name for name, _ in inspect.getmembers(Ledger, inspect.iscoroutinefunction)}
+
     ledger = await open_node(primary.url("postgres"))
     for saga_id in ("old", "commanded", "aborted"):
         await start(ledger, saga_id)
@@ -232,13 +239,17 @@ async def test_nothing_is_acknowledged_from_unreplicated_rows(servers, open_node
     for name in ("start", "append", "append_command", "request_abort", "place_hold"):
         with pytest.raises(LedgerUnavailableError):
             await CALLS[name](ledger)
+
     primary.kill()
     primary.start()
     assert "new" in saga_ids(primary)
+
     results = await asyncio.gather(*(call(ledger) for call in CALLS.values()), return_exceptions=True)
     assert [name for name, got in zip(CALLS, results, strict=True) if not isinstance(got, LedgerUnavailableError)] == []
+
     standby.start()
     assert await retried(lambda: ledger.load("new")) is not None
+
     for call in CALLS.values():
         await retried(lambda call=call: call(ledger))
     primary.kill()
@@ -252,15 +263,18 @@ async def test_missing_standby_leaks_no_connections(servers, open_node, pooled):
     """A session that waits for a standby outlives its client, unless the client cancels the wait."""
     primary, standby = servers
     url = primary.url("postgres")
+
     with ExitStack() as cleanup:
         ledger = await open_node(cleanup.enter_context(pgbouncer(primary, url, pool_size=20)) if pooled else url)
         await start(ledger, "before")
         assert None not in await load_on_every_connection(ledger, "before")
+
         standby.kill()
         for number in range(4):
             with pytest.raises(LedgerUnavailableError, match="standby"):
                 await ledger.start(new(saga(f"during-{number}")))
             assert ask(url, f"{SESSIONS} AND wait_event = 'SyncRep'") == [(0,)]
+
         assert ask(url, SESSIONS)[0][0] <= 6
         standby.start()
         assert None not in await load_on_every_connection(ledger, "before")
@@ -278,12 +292,15 @@ async def test_reads_share_commits(servers, open_node):
 
     before = ledger.statistics
     writers = [asyncio.create_task(write_forever(name)) for name in "abcd"]
+
     await asyncio.gather(*(retried(lambda: ledger.load("a-0")) for _ in range(200)))
     for task in writers:
         task.cancel()
     await asyncio.wait(writers)
+
     now = ledger.statistics
     assert (now.commits - now.batches) - (before.commits - before.batches) < 100
+
     primary.configure("synchronous_standby_names", "")
     await retried(lambda: ledger.heartbeat(after(1)))
     commits = ledger.statistics.commits

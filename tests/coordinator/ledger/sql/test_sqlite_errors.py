@@ -50,8 +50,10 @@ async def test_lost_commit_response(tmp_path: Path) -> None:
     values = [saga(f"order-{number}") for number in range(10)]
     fault.after = 1
     started = await asyncio.gather(*(ledger.start(new(value)) for value in values))
+
     assert started == [Started(started=True, stored=stored(value, 1)) for value in values]
     assert fault.after == 0
+
     changed = [advanced(value, "authorize", time=after(1)) for value in values]
     fault.after = 2
     assert await asyncio.gather(*(ledger.append(write(value, 1)) for value in changed)) == [2] * 10
@@ -82,8 +84,10 @@ async def test_lost_commit_response_then_operator_write(tmp_path: Path) -> None:
     await ledger.start(new(value))
     changed = advanced(value, "authorize", time=after(1))
     Interrupted.armed = True
+
     assert await ledger.append(write(changed, 1)) == 2
     assert await ledger.load(value.id) == stored(replace(changed, abort_requested=True), 3)
+
     with pytest.raises(SupersededError):
         await ledger.append(write(advanced(changed, "ship", time=after(2)), 2))
     await ledger.close()
@@ -112,6 +116,7 @@ async def test_caller_retry_after_lost_response(tmp_path: Path) -> None:
     fault.then_before = 10**6
     with pytest.raises(LedgerUnavailableError):
         await ledger.append(decision)
+
     fault.before = 0
     assert await ledger.append(decision) == 2
     assert await ledger.load(value.id) == stored(decision.saga, 2)
@@ -124,17 +129,20 @@ async def test_busy_database_times_out_then_recovers(tmp_path: Path) -> None:
     with closing(sqlite3.connect(path)) as outside:
         outside.execute("BEGIN IMMEDIATE")
         begun = time.monotonic()
+
         results = await asyncio.gather(
             *(ledger.start(new(saga(f"order-{number}"))) for number in range(5)),
             ledger.heartbeat(after(1)),
             return_exceptions=True,
         )
+
         assert time.monotonic() - begun < 5
         assert [type(result) for result in results] == [LedgerUnavailableError] * 6
         for result in results:
             assert "another process keeps writing" in str(result)
             assert "locked" not in str(result)
         outside.rollback()
+
     assert (await ledger.start(new(saga("order-1")))).started
     await ledger.heartbeat(after(2))
     await ledger.close()
@@ -180,6 +188,7 @@ async def test_an_outside_process_writes_to_the_file(tmp_path: Path) -> None:
             return version
 
         assert await asyncio.gather(*(run(number) for number in range(50))) == [3] * 50
+
     await ledger.close()
 
 
@@ -198,6 +207,7 @@ async def test_invalid_data_fails_only_its_decision(tmp_path: Path) -> None:
         saga=replace(decisions[60].saga, intents=IndexedIntents.of([foreign])), seen_version=1, intents=(foreign,)
     )
     results = await asyncio.gather(*(ledger.append(decision) for decision in decisions), return_exceptions=True)
+
     for number in (60, 50, 40):
         refused = results.pop(number)
         assert isinstance(refused, WriteRefusedError)
@@ -238,6 +248,7 @@ async def test_a_full_disk(tmp_path: Path) -> None:
     with pytest.raises(LedgerUnavailableError, match="the disk is full"):
         await ledger.append(write(big, found.version))
     assert await ledger.load(value.id) == found
+
     Bounded.pages = 10_000
     assert await ledger.append(write(big, found.version)) == found.version + 1
     await ledger.close()

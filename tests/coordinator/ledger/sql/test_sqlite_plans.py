@@ -29,6 +29,7 @@ async def test_rows_are_readable_with_plain_sql(tmp_path: Path) -> None:
     await ledger.start(new(saga("order-4")))
     everything = full("order-4")
     await ledger.append(replace(write(everything, 1), intents=everything.intents, dead_letters=everything.dead_letters))
+
     assert query(path, "SELECT step, direction, state, attempt, last_error FROM intent WHERE saga_id = 'order-4'") == [
         ("reserve", "ACTION", "PARKED", 2, "no answer\nat all"),
         ("reserve", "COMPENSATION", "PENDING", 1, ""),
@@ -36,6 +37,7 @@ async def test_rows_are_readable_with_plain_sql(tmp_path: Path) -> None:
     assert query(path, "SELECT state, owner, version, failure_reason, failure_time, ended_time FROM saga") == [
         ("COMPENSATION_FAILED", NODE, 2, "NO_CARRIER", "2026-11-30 00:53:20.000006", "2026-11-30 00:53:20.000011")
     ]
+
     attempts = "SELECT json_extract(attempts, '$[0].outcome'), json_extract(attempts, '$[1].start') FROM intent"
     assert query(path, attempts)[0] == ("UNKNOWN", "2026-11-30 00:53:20.000004")
     assert query(path, "SELECT count(*) FROM saga WHERE updated_time < datetime('2027-01-01')") == [(1,)]
@@ -83,6 +85,7 @@ async def test_loading_many_costs_as_many_queries_as_loading_one(tmp_path: Path)
         value = saga(f"order-{number}")
         await ledger.start(new(value))
         await ledger.append(write(advanced(value, "authorize", time=after(1)), 1))
+
     await ledger.close()
     engine = dialect(path).reader_engine(1)
     counts: list[int] = []
@@ -97,8 +100,10 @@ async def test_loading_many_costs_as_many_queries_as_loading_one(tmp_path: Path)
             counts.append(0)
             ids = [saga(f"order-{number}").id for number in range(amount)]
             assert len(reads.load(connection, ids, plans)) == amount
+
         counts.append(0)
         reads.list_sagas(connection, plans, SagaFilter(), limit=50, before=None)
+
     engine.dispose()
     assert counts[:2] == [5, 4]
     assert counts[2] <= 2 * len(SagaState) + 3

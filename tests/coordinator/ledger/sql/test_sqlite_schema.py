@@ -71,6 +71,7 @@ def test_offline_postgresql_migrations_match_metadata() -> None:
     config.set_main_option("path_separator", "os")
     config.attributes["dialect_name"] = "postgresql"
     command.upgrade(config, "head", sql=True)
+
     migrated = [normal(statement) for statement in output.getvalue().split(";\n") if "amends_version" not in statement]
     migrated = [re.sub(r"^-- .*?(?=(CREATE|COMMENT|ALTER|DROP|UPDATE))", "", statement) for statement in migrated]
     assert sorted(fold_statements(statement for statement in migrated if statement.strip(" ("))) == sorted(written)
@@ -214,6 +215,7 @@ def test_audit_entries_survive_the_copy_of_their_table(tmp_path: Path) -> None:
     path = tmp_path / "ledger.sqlite3"
     config = migrate.configuration()
     engine = create_engine(f"sqlite:///{path}")
+
     with engine.begin() as connection:
         config.attributes["connection"] = connection
         command.upgrade(config, "0008")
@@ -221,6 +223,7 @@ def test_audit_entries_survive_the_copy_of_their_table(tmp_path: Path) -> None:
             names = [row.name for row in connection.exec_driver_sql(f"PRAGMA table_info({table})")]
             values = tuple("2026-01-02 03:04:05.000006" if name.endswith("_time") else "1" for name in names)
             connection.exec_driver_sql(f"INSERT INTO {table} VALUES ({', '.join('?' * len(names))})", values)
+
     engine.dispose()
     (before,) = query(path, "SELECT * FROM audit_entry")
     upgrade(f"sqlite:///{path}")

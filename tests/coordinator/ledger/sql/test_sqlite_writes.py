@@ -22,6 +22,7 @@ async def test_write_after_a_failed_commit_is_whole(tmp_path: Path) -> None:
     """S11: after a failed commit and an operator's write, the next row is written in full."""
     fault = Fault()
     path = make_file(tmp_path)
+
     ledger = await open_file(path, retry_timeout_s=0.2, factory=faulty(fault))
     value = saga("order-1")
     await ledger.start(new(value))
@@ -29,10 +30,12 @@ async def test_write_after_a_failed_commit_is_whole(tmp_path: Path) -> None:
     fault.before = 10**6
     with pytest.raises(LedgerUnavailableError):
         await ledger.append(write(passed, 1))
+
     fault.before = 0
     with closing(sqlite3.connect(path, timeout=10)) as outside, outside:
         outside.execute("UPDATE saga SET version = version + 1")
     again = replace(passed, updated_time=after(3))
+
     assert await ledger.append(write(again, 2)) == 3
     assert await ledger.load(value.id) == stored(again, 3)
     await ledger.close()
@@ -43,9 +46,11 @@ def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
     sqlite = dialect(make_file(tmp_path))
     engine = sqlite.writer_engine()
     written: list[str] = []
+
     with engine.connect() as connection:
         driver = connection.connection.driver_connection
         assert isinstance(driver, sqlite3.Connection)
+
         driver.execute("PRAGMA foreign_keys = OFF")
         driver.set_trace_callback(written.append)
         many = sqlite.bulk_statements(engine.dialect)
@@ -56,6 +61,7 @@ def test_index_conditions_need_no_temporary_table(tmp_path: Path) -> None:
         many.update(kind).run(connection, [row])
         driver.set_trace_callback(None)
         steps = [row[1] for text in written for row in driver.execute(f"EXPLAIN {text}")]
+
     engine.dispose()
     assert len(written) == 2
     assert steps.count("IdxInsert") > 10

@@ -225,6 +225,7 @@ async def test_guard_counts_without_an_event_on_the_branch(chat, guard):
             if guard == "node"
             else Screen(name="app", sub_agents=[order])
         )
+
     await chat.start(root)
     assert chat.values("saga_reason")[1] == "blocked"
     assert effects == ([] if guard == "branch" else ["a"])

@@ -145,10 +145,12 @@ async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat
     boss = agent("boss", ("book", {"name": "x"}), ("helper", {"request": "go"}), tool=AgentTool(helper))
     boss.tools.append(book)
     hooks["1A"] = chat.kill
+
     await chat.start(chat.sequence(boss), True)
     helper.model.calls.append((tool, {"name": second}))
     await chat.resume(kill=lambda event: crashes_again and event.get_function_responses())
     status, reason = await chat.resume()
+
     if second == "1A":
         assert status == "committed"
         assert effects == ["x", "1A"]
@@ -222,8 +224,10 @@ async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, 
         "tool": agent("buyer", ("buy_cheapest", {}), tool=buy_cheapest),
         "callback": agent("buyer", before_agent_callback=buy),
     }[chooser]
+
     await chat.start(chat.sequence(buyer), True)
     status, _ = await chat.resume()
+
     undone = ("compensated", ["cup", "tea", "undo cup", "undo tea"])
     assert (status, sorted(effects)) == (("committed", ["tea"]) if second == "tea" else undone)
 

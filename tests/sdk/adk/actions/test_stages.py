@@ -67,6 +67,7 @@ async def test_previous_plan_is_not_used_again(chat, source, again):
         planner('{"name": "a"}', output_schema=Plan, before_model_callback=silent_after(1)),
         saga_stage(work, **source),
     ]
+
     if again == "message":
         await chat.start(chat.sequence(*steps))
         status, reason = await chat.send("another order")
@@ -74,6 +75,7 @@ async def test_previous_plan_is_not_used_again(chat, source, again):
         inner = steps if again == "inner loop" else [chat.sequence(*steps)] if again == "outer loop" else None
         loop = LoopAgent(name="loop", max_iterations=2, sub_agents=inner or [steps[0], chat.sequence(steps[1])])
         status, reason = await chat.start(chat.sequence(loop) if again == "inner loop" else loop)
+
     assert status == "compensated"
     assert effects.count("a") == 1
     assert "the state key 'plan'" in reason
@@ -171,6 +173,7 @@ async def test_crash_at_any_event_sends_one_message(chat, last):
         assert effects == (["a", "b", "post thanks"] if last == "b" else ["a", "undo a", "post sorry"])
         if len(chat.events) < number:
             return
+
     pytest.fail("the run has more events than were tried")
 
 
@@ -245,6 +248,7 @@ async def test_incomplete_response_is_neither_committed_nor_sent(chat, place, en
         writer = agent("boss", call, tool=AgentTool(writer))
     elif place == "single turn":
         writer = agent("boss", call, sub_agents=[writer])
+
     is_after = place == "after_commit"
     root = chat.sequence(stage("a"), *[writer][is_after:], after_commit=[writer, sender] if is_after else [])
     _, reason = await chat.start(Workflow(name="flow", edges=[("START", root)]))

@@ -119,6 +119,7 @@ async def test_parallel_sequences_keep_their_values_of_one_output_key(chat, pare
         join = JoinNode(name="join")
         root = Workflow(name="shop", edges=[("START", branch(each), join) for each in "xy"])
         await chat.start(root, True, kill=lambda event: event.author == "planner_y" and event.actions.end_of_agent)
+
     await chat.resume()
     outcome = await chat.answer(*[0, 1][parent == "agent" :])
     assert outcome == COMMITTED

@@ -215,7 +215,9 @@ async def test_output_schema_of_the_last_agent_does_not_hide_the_outcome(chat, n
         after_commit=letter("thanks"),
         after_rollback=letter("sorry"),
     )
+
     status, _ = await chat.start(calling(order))
+
     expected = {
         "a": ("committed", {"name": "a", "size": 1}),
         "rejected": ("compensated", {"result": "Saga compensated: no thanks"}),
@@ -239,12 +241,14 @@ async def test_node_that_has_forgotten_its_call_does_not_order_again(chat, cause
     root = Workflow(name="flow", edges=[("START", buyer)])
     if cause == "lost result":  # ADK replays a sub-agent's call, and still hides the result from its model.
         root = agent("root", ("buyer", {"request": "go"}), sub_agents=[buyer])
+
     with suppress(AmendsError):  # A workflow raises the refusal, and a sub-agent's parent gets it as a result.
         await chat.start(root, True, kill=never if cause == "retry" else Event.get_function_responses)
         buyer.model.calls = [repeat]
         if cause == "lost result":
             assert stored_session(chat.process.sessions.sessions).events.pop().get_function_responses()
         assert await chat.resume() == COMMITTED
+
     is_refused = any("may mean another order" in (each.error_message or "") for each in chat.events)
     assert effects == ["a", "pivot"]
     assert is_refused == (again != "go")

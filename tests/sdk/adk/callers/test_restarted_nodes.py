@@ -82,11 +82,13 @@ WAYS = {
 async def test_restarted_agent_node_orders_once(chat, way, is_crash):
     errors = [] if is_crash else [ConnectionError()]
     root = flow(clerk(errors=errors, retry_config=RETRY, **WAYS[way](order_of(chat))))
+
     with suppress(AmendsError):
         await chat.start(
             root, True, kill=lambda each: is_crash and each.author == "clerk" and each.get_function_responses()
         )
         assert await chat.resume() == COMMITTED
+
     calls = [each for each in chat.events if each.author == "clerk" and each.get_function_calls()]
     is_refused = any("has forgotten saga" in (each.error_message or "") for each in chat.events)
     assert effects == ["go"]

@@ -93,6 +93,7 @@ def crash_points():
 async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, resume):
     sequence = shipping(chat, loop, resume=resume)
     seen = count(1)
+
     await chat.seed({"queue": ITEMS})
     root = custom(lambda state: loop(state, lambda _: [sequence]), sequence)
     try:
@@ -101,6 +102,7 @@ async def test_crash_at_any_event_skips_and_repeats_no_item(chat, loop, number, 
         reasons = [str(error)]
     else:
         reasons = list(filter(None, chat.values("saga_reason")))
+
     if reasons:
         assert ("may be a position" if loop is from_the_top else "another value") in reasons[0]
         assert loop in (by_database, from_the_top) if resume is True else loop in (by_database, *READS)

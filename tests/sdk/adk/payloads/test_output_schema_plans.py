@@ -74,6 +74,7 @@ async def test_mask_that_cannot_be_restored_rolls_back(chat, how):
         reorder = editing(lambda state: state.update({"plan": {"cards": state["plan"]["cards"][::-1]}}))
         last = billing(lambda state: state["plan"]["cards"][0])
         agents = [planner(WALLET, output_schema=Wallet), reorder, pause(), last]
+
     await chat.start(chat.sequence(*agents), True)
     status, reason = await chat.answer(0)
     assert status == "compensated"

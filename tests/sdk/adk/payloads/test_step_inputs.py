@@ -213,9 +213,12 @@ async def test_tool_runs_the_request_that_was_approved_or_rolls_back(chat, step)
     tool = saga_tool(step, name="pay", require_confirmation=True, read_only=True)
     payer = agent("payer", ("pay", {"cents": 1}), tool=tool)
     payer.before_tool_callback = lambda tool, args, tool_context: args.update(cents=tool_context.state["price"])
+
     await chat.start(chat.sequence(payer), True, state_delta={"price": 100})
+
     asked = chat.questions[0].args["toolConfirmation"]
     assert '"cents": 100' in asked["hint"]
+
     status, reason = await chat.answer(0, state_delta={"price": 9000})
     if step is wire:
         assert status == "committed"
@@ -256,11 +259,13 @@ async def test_paused_order_does_not_read_a_later_invocation(chat, reader, first
 
     stages = [saga_stage(work, request=request)] if reader == "stage" else []
     root = chat.sequence(pause(), *stages, then=None if stages else lambda state: [work(request(state))])
+
     await chat.seed({"coupon": "own"} if first == "initial" else {})
     await chat.start(root, True, state_delta={"coupon": "own"} if first == "given" else None)
     root.sub_agents[0].model.calls.append(("approve", {}))
     await chat.send("second", state_delta={"coupon": "other"})
     _, reason = await chat.answer(0)
+
     assert effects == expected
     assert ("a later invocation has replaced" in reason) == (not expected)
 
@@ -354,6 +359,7 @@ async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
 
     picker = agent("picker", ("pick", {"item": "x"}), tool=pick, output_key="item" if reader == "then" else None)
     stages = [saga_stage(work, request=ship)] if reader == "stage" else []
+
     await chat.start(chat.sequence(picker, *stages, then=None if stages else lambda state: [work(ship(state))]))
     await chat.send("another", state_delta={"item": "y"}, until=lambda event: True)
     second = chat.events[-1].invocation_id
@@ -361,6 +367,7 @@ async def test_rewind_does_not_make_an_earlier_value_fresh(chat, reader):
     nothing = LlmResponse(content=types.ModelContent([types.Part(text="Hm.", thought=True)]))
     picker.before_model_callback = lambda callback_context, llm_request: nothing
     status, reason = await chat.send("a third")
+
     assert status == "compensated"
     assert "no agent wrote" in reason
     assert len(effects) == 1

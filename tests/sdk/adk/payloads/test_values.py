@@ -115,6 +115,7 @@ async def test_response_is_a_valid_and_equal_request(chat):
     received.clear()
     await chat.start(chat.sequence(agent("reader", ("load", {"value": "x"}), tool=saga_tool(load, read_only=True))))
     shown = through_a_model_api(chat.responses()[0])
+
     without_bytes = {**shown["modelled"], "waysToPay": []}
     writers = [
         agent("by_tool", ("store", shown), tool=saga_tool(store, read_only=True)),
@@ -218,8 +219,10 @@ async def test_secrets_reach_later_steps_but_no_model_or_session(chat, by_tool):
         saga_stage(log_in, request=lambda state: state["account"], read_only=True),
         after_commit=[saga_stage(log_in, input_key="account")],
     )
+
     await chat.start(root, True)
     await chat.answer(0)
+
     assert await chat.answer(1) == ("committed", "")
     assert received == [ACCOUNT] * 3
     assert chat.state["account"] == {
@@ -250,6 +253,7 @@ def test_redacted_message_fields_are_left_out_at_every_depth():
     descriptor_pool.Default().Add(file)
     kind = message_factory.GetMessageClass(descriptor_pool.Default().FindMessageTypeByName("agents.Vault"))
     (packed := any_pb2.Any()).Pack(kind(code="hush"))
+
     assert to_json(kind(code="hush", inner=[kind(code="hush", packed=packed)])) == {
         "inner": [{"inner": [], "packed": {"@type": "type.googleapis.com/agents.Vault", "inner": []}}]
     }
@@ -318,7 +322,9 @@ async def test_value_that_has_been_validated_is_not_changed_again(chat, source):
         "part of a response": (quoting, lambda state: state["plan"]["allFees"][0]),
         "changed plan": (whole, changed),
     }[source]
+
     await chat.start(chat.sequence(first, agent("asking", ("approve", {})), saga_stage(bill, request=request)), True)
     await chat.answer(0)
+
     assert effects == ["bill 230" if source == "changed plan" else "bill 130"]
     assert str(received[-1].reference) in str(chat.state["plan"])

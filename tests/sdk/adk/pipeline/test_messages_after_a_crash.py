@@ -44,13 +44,16 @@ KILLS = {
 async def test_next_run_sends_the_message_once(chat, when, how):
     root = Workflow(name="app", edges=[("START", order(chat))]) if "workflow" in how else order(chat)
     hooks["thanks a" if when == "sending" else "never"] = chat.kill
+
     await chat.start(root, kill=KILLS[when], state_delta={"item": "a"})
     await chat.rehearsal.settled(chat.state["saga_id"])
+
     status, first = ("compensated", "sorry a") if when == "step" else ("committed", "thanks a")
     if how == "retry":
         assert (await chat.send("go", invocation_id=chat.events[0].invocation_id))[0] == status
     else:
         assert (await chat.send("again", state_delta={"item": "b"}))[0] == "committed"
+
     await chat.send("again", state_delta={"item": "c"})
     assert sent() == [first, *["thanks b"] * (how != "retry"), "thanks c"]
     assert not any(chat.values("saga_after_error"))

@@ -110,11 +110,13 @@ async def test_reset_key_makes_the_next_saga_charge_again(chat, place):
         root = Workflow(name="flow", edges=[("START", order)])
     elif place != "root":
         root, buy = shop(order, place)
+
     for address, status in [("rejected", "compensated"), ("Oslo", "committed")]:
         if place in ("router", "tool"):
             root.model.calls.append(buy)
         assert (await chat.start(root, state_delta={"address": address}))[0] == status
         assert chat.state["paid"] is True
+
     assert effects == ["charge", "undo charge", "charge", "Oslo"]
 
 

@@ -94,6 +94,7 @@ async def test_what_follows_a_paused_sequence_waits(chat, parent):
     else:
         node = sequence if parent == "workflow" else Workflow(name="inner", edges=[("START", sequence)])
         root = Workflow(name="app", edges=[("START", node, mail)])
+
     await chat.start(root, True)
     assert await chat.resume() == RUNNING
     assert await chat.answer(0) == RUNNING
@@ -390,10 +391,12 @@ async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
     flow = Workflow(name="flow", input_schema=Order, edges=[("START", ask, clerk)])
     sequence = chat.sequence(agent("boss", "a", ("flow", {"request": "go"}), "d", tool=None))
     sequence.sub_agents[0].tools.append(flow)
+
     assert await chat.start(Workflow(name="app", edges=[("START", sequence)]), True) == RUNNING
     assert await chat.resume() == RUNNING
     assert await chat.answer(0) == RUNNING
     assert effects == ["a", "b"]
+
     status, _ = await chat.answer(1, confirmed=confirmed)
     assert (status, effects[2:]) == (("committed", ["c", "d"]) if confirmed else ("compensated", ["undo b", "undo a"]))
 

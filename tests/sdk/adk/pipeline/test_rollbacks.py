@@ -256,10 +256,12 @@ async def test_ending_the_invocation_rolls_back_but_skipping_an_agent_does_not(c
     skipped = agent("by_callback", "never", before_agent_callback=lambda **_: types.ModelContent("Cached."))
     chat.plugins = [Skipping("skipping")]
     both = ParallelAgent(name="both", sub_agents=[agent("beside"), skipped, agent("by_plugin", "never")])
+
     assert await chat.start(chat.sequence(both, agent("last", "a"))) == (
         "committed",
         "",
     )
+
     outcome = await chat.start(chat.sequence(agent("first", "b"), Ending(name="ending"), agent("last", "never")))
     assert outcome == ("compensated", "ending ended the invocation")
     assert effects == ["a", "b", "undo b"]
@@ -279,7 +281,9 @@ async def test_end_invocation_in_a_nested_agent_rolls_back_unless_it_was_skipped
 
     calls = [("end_invocation", {})] * (how == "tool")
     helper = agent("helper", *calls, tool=end_invocation, before_agent_callback=before)
+
     outcome = await chat.start(in_workflow(chat.sequence(agent("first", "a"), PLACES[place](chat, helper))))
+
     if how == "skipped":
         assert outcome == ("committed", "")
         assert effects == ["a"]

@@ -28,7 +28,9 @@ async def test_partial_response_from_a_callback_rolls_back(chat, place, callback
     helper = LlmAgent(
         name="helper", model=Model(calls=[]), **{callback: lambda **_: responses.pop() if responses else None}
     )
+
     status, reason = await chat.start(in_workflow(chat.sequence(agent("first", "a"), NESTINGS[place](chat, helper))))
+
     if kind == "partial" or (kind == "empty" and place in ("single_turn", "loop_in_tool")):
         assert status == "compensated"
         assert effects == ["a", "undo a"]

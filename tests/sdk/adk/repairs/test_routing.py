@@ -32,6 +32,7 @@ async def test_chat_message_after_a_function_response_goes_to_the_router(chat, p
     done = list(effects)
     desk.model.texts = ["You are welcome."]
     await chat.send("thanks")
+
     assert effects == done
     assert len(set(chat.values("saga_id"))) == 1
     assert desk.model.texts == []
@@ -127,10 +128,12 @@ async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
         name="both", sub_agents=[asking("a"), agent("clerk", [("confirm", {"name": x}) for x in "bc"])]
     )
     root = router(chat.sequence(both))
+
     await chat.start(root, True)
     await chat.answer(2)
     root.model.calls.append(transfer("Pipeline"))
     await chat.send("another")
+
     assert {each.branch for each in chat.events if each.author == "router"} == {None}
     assert await chat.answer(3) == COMMITTED
     assert await chat.answer(0, 1) == COMMITTED
@@ -152,9 +155,11 @@ async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, bet
     order.coordinator = chat.rehearsal.client  # A workflow copies the agents below an LlmAgent.
     if between:
         order = between(name="all", sub_agents=[order], rerun_on_resume=True)
+
     await chat.start(Workflow(name="flow", edges=[("START", router(order), survey)]), True)
     for number, confirmed in enumerate([*answers, True]):
         await chat.answer(number, confirmed=confirmed)
+
     done = [each.replace("-", "undo ") for each in expected.split() if each != "rejected"]
     assert effects == [*done, "survey"]
     assert len(set(chat.values("saga_id"))) == 1

@@ -241,6 +241,8 @@ async def test_distinct_items_commit_beside_a_plain_tool(chat, resume, repeatabl
         "crash b",
         False,
     )  # Each turn runs again, and repeats an ordinary call.
+
     outcome = await finish(chat, chat.sequence(looping(child, []), resume=resume))
+
     assert outcome == (COMMITTED if is_exact else AFTER_A_SKIP[resume])
     assert effects == [*"abc"]

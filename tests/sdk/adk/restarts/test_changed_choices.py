@@ -48,8 +48,10 @@ async def test_restarted_agent_never_commits_two_choices_silently(chat, caplog, 
         options = {name: SequentialAgent(name=f"{name}_group", sub_agents=[each]) for name, each in options.items()}
     children = [] if "held" in how else options.values()
     root = chat.sequence(Coded(name="buyer", code=code, sub_agents=[*children, pause()]), resume=resume)
+
     await chat.start(root, True, kill=changes("never" if pauses else "chosen"))
     status, reason = await (chat.answer(0) if pauses else chat.resume())
+
     if second == "tea":
         expected = AFTER_A_SKIP[resume] if "stage" in how or how == "nested" else COMMITTED
         assert status == expected[0]
@@ -192,8 +194,10 @@ async def test_code_with_a_database_of_its_own_commits(chat, caplog, how, stop, 
     buyer = Coded(name="buyer", code=code, sub_agents=models)
     buyer = agent("buyer", *[("buy_all", {})] * 2, tool=buy_all) if how == "tool" else buyer
     hooks["b" if stop == "inside b" else "never"] = chat.kill
+
     await chat.start(chat.sequence(buyer, resume=resume), resumable)
     outcome = await chat.send(*["go"] * (not resumable), invocation_id=chat.events[0].invocation_id)
+
     assert outcome == (UNPROVEN if resume is True else COMMITTED)
     assert effects == ["a", "b", "c"]
     assert warned(caplog).startswith("work_" if how == "model" else "a") == (resume is True)

@@ -164,9 +164,11 @@ async def test_code_that_follows_a_models_second_answer_rolls_back(chat, how, se
     if how == "agent tool":
         buyer = agent("outer", ("buyer", {"request": "go"}), tool=AgentTool(buyer))
     hooks.update(dict.fromkeys(["crash tea", *["crash cup"] * (how == "second crash")], chat.kill))
+
     outcome = await chat.start(chat.sequence(buyer), how != "not resumable")
     while outcome[0] == "running":
         outcome = await chat.send(*["go"] * (how == "not resumable"), invocation_id=chat.events[0].invocation_id)
+
     expected = UNPROVEN if how == "left early" else COMMITTED  # The turn never ended, so it may have run twice.
     assert (outcome, effects) == (expected, ["tea"]) if second == "tea" else is_undone(outcome[0])
 

@@ -36,16 +36,19 @@ async def test_random_call_order(participant: BarrierParticipant, seed: int) -> 
     """S2, S4: at most one effect and one undo; a seal means that no effect remains."""
     chance = random.Random(seed)
     steps = [Step(saga_id=f"s-{number}") for number in range(SAGAS)]
+
     async with running_participant(participant.database) as other:
         participant.handlers.do = other.handlers.do = refuse_some
         asked = [(chance.choice(steps), chance.choice(("do", "do", "undo", "find"))) for _ in range(CALLS)]
         calls = [called(chance.choice((participant, other)), step, name) for step, name in asked]
+
         answers: dict[tuple[str, str], list[Answer]] = defaultdict(list)
         for (step, name), answer in zip(asked, await asyncio.gather(*calls), strict=True):
             answers[step.saga_id, name].append(answer)
         for step in steps:
             for name in ("undo", "do", "find"):  # no call is in flight any more
                 answers[step.saga_id, name].append(await called(participant, step, name))
+
     for step in steps:
         judge(participant, step, {name: answers[step.saga_id, name] for name in ("do", "undo", "find")})
 

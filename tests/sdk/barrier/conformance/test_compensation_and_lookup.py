@@ -109,13 +109,16 @@ async def test_rejection_is_final(participant: BarrierParticipant, kind: str) ->
     """S4: even if the action would now succeed."""
     participant.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
+
     first = await participant.do(step)
     participant.handlers.do = write_effect
     second = await participant.do(step)
+
     assert first.code == grpc.StatusCode.OUT_OF_RANGE
     assert first.text == "too much"
     assert first.sealed
     assert second == first
+
     found = await participant.find(step)
     assert found.code == NOT_FOUND
     assert found.sealed

@@ -86,6 +86,7 @@ async def test_deadlock_victim_asks_for_a_retry(server, caplog):
             lock(rival, 2)
             lock(gate, 1)
             victim = asyncio.create_task(call())
+
             await eventually(server.has_lock_waiter, what="the step waits for its first lock")
             crossing = asyncio.create_task(asyncio.to_thread(lock, rival, 1))
             waiters = text("SELECT count(*) FROM pg_locks WHERE NOT granted")
@@ -93,12 +94,14 @@ async def test_deadlock_victim_asks_for_a_retry(server, caplog):
             gate.rollback()
             answer = await victim
             await crossing
+
         assert is_try_later(answer)
         assert "a deadlock" in answer.text
         assert server.effects() == []
         assert server.rows() == {}
         assert errors(caplog) == []
         assert (await call(attempt=2)).code is OK
+
     assert server.effects() == ["ticket"]
 
 
@@ -123,6 +126,7 @@ async def test_serialization_failure_asks_for_a_retry(failing, direction, where,
         answer = await call()
         if direction == "compensation":
             answer = await call("compensation")
+
     assert is_try_later(answer)
     assert "a serialization failure" in answer.text
     assert b"CONTENTION" in answer.trailers["grpc-status-details-bin"]
@@ -271,7 +275,9 @@ async def test_starved_pool_is_named_before_the_deadline(database, direction, ca
                     requests.enter_context(narrow.bound.connect())
                 else:
                     await requests.enter_async_context(narrow.bound.connect())
+
             answer = await answer_naming("connection pool", call, direction)
+
         assert is_try_later(answer)
         assert "close its session before it waits for a saga" in caplog.text
         assert (await call(direction, attempt=2)).code in {OK, grpc.StatusCode.NOT_FOUND}

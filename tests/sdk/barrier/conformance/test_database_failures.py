@@ -203,12 +203,15 @@ async def test_exhausted_pool_is_not_executed(database: BarrierDatabase) -> None
     ):
         held = participant.handlers.pause = Held()
         first = asyncio.create_task(participant.do(STEP))
+
         await held.reached.wait()
         second = await participant.do(Step(saga_id="s-2"))
         held.go_on.set()
+
         assert second.code == grpc.StatusCode.UNAVAILABLE
         assert second.trailers["amends-executed"] == "no"
         assert (await first).code is OK
+
     assert database.effects() == ["s-1"]
 
 
@@ -233,6 +236,7 @@ async def test_message_of_a_deferred_trigger_is_not_blamed_on_a_standby(particip
     database = participant.database
     if not database.on_postgres:
         pytest.skip("SQLite has no standby")
+
     with database.outside.begin() as connection:
         connection.exec_driver_sql(
             "CREATE FUNCTION warn() RETURNS trigger LANGUAGE plpgsql "
@@ -240,6 +244,7 @@ async def test_message_of_a_deferred_trigger_is_not_blamed_on_a_standby(particip
             "CREATE CONSTRAINT TRIGGER warns AFTER INSERT ON effect INITIALLY DEFERRED "
             "FOR EACH ROW EXECUTE FUNCTION warn()"
         )
+
     try:
         assert (await participant.do(STEP)).code is OK
     finally:

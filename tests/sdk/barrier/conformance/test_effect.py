@@ -48,8 +48,10 @@ async def test_a_known_key_is_answered_from_its_row(payments: PaymentsParticipan
         first = await caller.act()
         again = await caller.act(amends_attempt="2")
         found = await caller.look_up()
+
     assert [ended.response for ended in (first, again, found)] == [MADE] * 3
     assert {ended.trailers["amends-abort-bin"] for ended in (first, again, found)} == {b"fraud suspected"}
+
     (told,) = payments.provider.told
     assert told.key == caller.action_key
     assert told.key_uuid == caller.action_key_uuid
@@ -160,6 +162,7 @@ async def test_compensation_of_done_action(payments: PaymentsParticipant) -> Non
         assert [(await caller.undo()).response for _ in range(2)] == [VOIDED] * 2
         assert str(await caller.act(amends_attempt="2")) == "FAILED_PRECONDITION sealed"
         assert (await caller.look_up()).response == MADE
+
     _, told = payments.provider.told
     assert told.action == EffectState.DONE
     assert told.action_response == MADE
@@ -176,6 +179,7 @@ async def test_compensation_of_started_action_queries_provider(payments: Payment
         assert (await caller.undo()).response == VOIDED
         assert str(await caller.act(amends_attempt="2")) == "FAILED_PRECONDITION sealed"
         assert (await caller.look_up()).code is grpc.StatusCode.ABORTED
+
     _, told = payments.provider.told
     assert told.action == EffectState.STARTED
     assert told.action_response is None
@@ -191,6 +195,7 @@ async def test_a_compensation_is_repeated_until_it_is_done(payments: PaymentsPar
         await caller.act()
         payments.provider.before = [None, Rejected("the provider is closed on Sundays")]
         ended = [str(await caller.undo(amends_attempt=str(attempt))) for attempt in (1, 2, 3)]
+
     assert ended == ["UNKNOWN", "FAILED_PRECONDITION", "OK"]
     assert [effect.action for effect in payments.provider.told[1:]] == [known] * 3
     assert [effect.started_before for effect in payments.provider.told[1:]] == [False, True, True]
@@ -220,15 +225,18 @@ async def test_lookup_of_started_action_queries_provider(payments: PaymentsParti
     """S4: success is recorded; NOT_FOUND is unsealed."""
     payments.provider.before = [died()]
     payments.provider.after = []
+
     async with payments.serving() as caller:
         await caller.act()
         assert str(await caller.look_up()) == "NOT_FOUND"
         assert payments.states() == {"action": "started"}
+
         payments.provider.after = [died()]
         await caller.act(amends_attempt="2")
         assert (await caller.look_up(amends_attempt="2")).response == MADE
         assert payments.states() == {"action": "done"}
         assert (await caller.act(amends_attempt="3")).response == MADE
+
     assert [effect.action for effect in payments.provider.told] == [
         None,
         EffectState.STARTED,

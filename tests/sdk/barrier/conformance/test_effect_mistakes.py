@@ -251,5 +251,6 @@ async def test_an_effect_that_is_undone_by_a_transaction(payments: PaymentsParti
             assert undone.code == grpc.StatusCode.ABORTED
             assert "use barrier.effect" in undone.text
             assert payments.states() == {"action": "started"}
+
             await caller.act(amends_attempt="2")
             assert str(await caller.undo(amends_attempt="2")) == "OK"

@@ -173,15 +173,18 @@ async def test_row_changed_after_read_aborts_call(empty_postgres: str, direction
     """S4."""
     payments = PaymentsParticipant(empty_postgres, threaded=False)
     payments.provider.after = [RuntimeError("the process died here")]
+
     async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
         async with payments.serving(payments.servicer(sessions)) as caller:
             await caller.act()
             with changed_when_read(sessions, payments.url, meanwhile):
                 ended = await (caller.act(amends_attempt="2") if direction == "action" else caller.undo())
+
             assert str(ended) == "ABORTED"
             assert payments.states() == {"action": meanwhile}
             assert str(await caller.undo(amends_attempt="2")) == "OK"
+
     assert [effect.action for effect in payments.provider.told] == [None, EffectState.DONE]
 
 
@@ -210,6 +213,8 @@ async def test_cancelled_call_leaves_effect_started(payments: PaymentsParticipan
             async with asyncio.timeout(BOUND_S):
                 await held.cancelled.wait()
             assert payments.states() == {"action": "started"}
+
             held.go_on.set()
             assert (await caller.act(amends_attempt="2")).response == MADE
+
     assert [effect.started_before for effect in payments.provider.told] == [True]

@@ -88,6 +88,7 @@ async def test_context_abort_with_rejection_code_is_recorded(participant: Barrie
     answer = await participant.do(STEP)
     assert answer.code == grpc.StatusCode.OUT_OF_RANGE
     assert answer.text == "too much"
+
     participant.handlers.aborted = None
     again = await participant.do(STEP)
     assert again.code == grpc.StatusCode.OUT_OF_RANGE

@@ -35,14 +35,17 @@ async def test_killed_between_the_return_and_the_answer(database: BarrierDatabas
     kind = "plain" if database.plain else "async"
     arguments = ["tests.sdk.barrier.conformance.process", database.url, kind, point, str(reached)]
     process = Process(arguments, {}, tmp_path / "process.log", forked=True)
+
     await process.start()
     async with grpc.aio.insecure_channel(process.address) as channel:
         unanswered = asyncio.create_task(called(database, channel).do(STEP, timeout_s=60))
         await eventually(reached.exists, what="the process stands still in its commit", bound_s=30)
         await process.kill()
         assert (await unanswered).code is grpc.StatusCode.UNAVAILABLE
+
     left = database.effects()
     assert (left, database.rows()) == ((["s-1"], {"s-1/do/action": "done"}) if point == "committed" else ([], {}))
+
     async with running_participant(database) as participant:
         again = await participant.do(STEP, timeout_s=60)
     assert again.code is grpc.StatusCode.OK, again

@@ -107,5 +107,6 @@ async def test_hung_transaction_is_named(database, direction, caplog):
         await time_out(call, began, direction)
         await eventually(is_named, what="the handler is named")
         await handler_ends(caplog)
+
     assert f"has outlived its deadline: the {direction} of step" in caplog.text
     assert "a barrier transaction" in caplog.text

@@ -53,6 +53,7 @@ def refuse(_session):
 async def test_every_call_refuses_the_row_of_another_request(participant, state):
     if state == "rejected":
         participant.handlers.do = refuse
+
     await participant.do(earlier(headers=REPLAY if state == "replayed" else ()), name="ten")
     if state == "undone":
         await participant.undo(earlier())
@@ -66,6 +67,7 @@ async def test_every_call_refuses_the_row_of_another_request(participant, state)
         await participant.undo(run_of("sixty", target="other")),
         await participant.undo(run_of("sixty", headers=(("amends-if-unrecorded", "undo"),))),
     ]
+
     assert [answer for answer in answers if not is_reused(answer)] == []
     assert (participant.database.effects(), participant.database.rows()) == before
 
@@ -88,6 +90,7 @@ async def test_undone_action_is_rejected_but_its_rollback_keeps_its_answers(part
     step = first if is_late_duplicate else run_of("ten")
     again = await participant.do(step, name="ten")
     forward = await participant.find(replace(step, headers=(*step.headers, *FORWARD)))
+
     assert again.code == grpc.StatusCode.FAILED_PRECONDITION
     assert again.sealed
     assert forward.code == grpc.StatusCode.NOT_FOUND

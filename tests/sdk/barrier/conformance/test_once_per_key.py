@@ -69,6 +69,7 @@ async def test_two_copies_at_once_run_once(participant: BarrierParticipant, proc
     step = Step(saga_id="s-1")
     held = Held()
     participant.handlers.pause = held
+
     async with running_participant(participant.database) as other:
         first = asyncio.create_task(participant.do(step))
         await held.reached.wait()
@@ -77,6 +78,7 @@ async def test_two_copies_at_once_run_once(participant: BarrierParticipant, proc
             await eventually(participant.database.has_lock_waiter, what="the copy waits for the row")
         held.go_on.set()
         answers = [await first, await second]
+
     assert [answer.code for answer in answers] == [OK, OK]
     assert answers[0].response == answers[1].response
     assert participant.database.effects() == ["s-1"]
@@ -88,6 +90,7 @@ async def test_a_compensation_waits_for_the_action(participant: BarrierParticipa
     step = Step(saga_id="s-1")
     held = Held()
     participant.handlers.pause = held
+
     async with running_participant(participant.database) as other:
         action = asyncio.create_task(participant.do(step))
         await held.reached.wait()
@@ -97,6 +100,7 @@ async def test_a_compensation_waits_for_the_action(participant: BarrierParticipa
         held.go_on.set()
         done = await action
         undone = await undo
+
     assert done.code == OK
     assert undone.code == OK
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
@@ -107,6 +111,7 @@ async def test_duplicate_gives_up_at_its_deadline(participant: BarrierParticipan
     step = Step(saga_id="s-1")
     held = Held()
     participant.handlers.pause = held
+
     async with running_participant(participant.database) as other:
         first = asyncio.create_task(participant.do(step))
         await held.reached.wait()
@@ -114,12 +119,15 @@ async def test_duplicate_gives_up_at_its_deadline(participant: BarrierParticipan
             copy = await other.do(step, timeout_s=timeout_s)
             if not participant.database.on_postgres or copy.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
                 break
+
         if participant.database.on_postgres:
             assert copy.code == ABORTED, copy
             assert not copy.sealed, copy
             await eventually(lambda: not participant.database.has_lock_waiter(), what="nobody waits any more")
+
         held.go_on.set()
         assert (await first).code is OK
+
     assert participant.database.effects() == ["s-1"]
 
 
@@ -129,11 +137,13 @@ async def test_cancelled_call_is_atomic(participant: BarrierParticipant) -> None
     held = Held()
     participant.handlers.pause = held
     call = asyncio.create_task(participant.do(step))
+
     await held.reached.wait()
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
     assert participant.database.effects() == []
+
     held.go_on.set()
     again = await participant.do(step)
     assert again.code is OK
@@ -146,6 +156,7 @@ async def test_shutdown_during_lock_wait_leaks_no_lock(participant: BarrierParti
     held = Held()
     participant.handlers.pause = held
     first = asyncio.create_task(participant.do(step))
+
     await held.reached.wait()
     earlier = set(threading.enumerate())
     async with running_participant(participant.database) as other:
@@ -154,9 +165,11 @@ async def test_shutdown_during_lock_wait_leaks_no_lock(participant: BarrierParti
     abandoned = [each for each in set(threading.enumerate()) - earlier if each.name.startswith("amends-handler")]
     held.go_on.set()
     assert (await first).code is OK
+
     with pytest.raises(asyncio.CancelledError):
         await copy  # its channel is closed, too
     assert (await participant.do(Step(saga_id="s-2"))).code is OK
+
     # A thread that outlived the engine could not return its connection.
     await eventually(lambda: not any(each.is_alive() for each in abandoned), what="the copy's thread has ended")
     assert participant.database.effects() == ["s-1", "s-2"]

@@ -35,6 +35,7 @@ async def test_purged_step_is_unknown(participant: BarrierParticipant) -> None:
     for step in (old, young):
         assert (await participant.do(step)).code is OK
     assert await participant.database.purge(older_than=2 * DAY) == 1
+
     retriable = step_of_age(3 * DAY, "s-retriable", kind="retriable")
     elsewhere = step_of_age(3 * DAY, "s-elsewhere", target="other")
     answers = [
@@ -44,6 +45,7 @@ async def test_purged_step_is_unknown(participant: BarrierParticipant) -> None:
         await participant.find(retriable),
         await participant.undo(elsewhere),
     ]
+
     assert {(answer.code, answer.sealed) for answer in answers} == {(ABORTED, False)}
     assert all("too old to know" in answer.text for answer in answers)
     assert (await participant.do(young)).code is OK

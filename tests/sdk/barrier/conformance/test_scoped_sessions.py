@@ -41,6 +41,7 @@ async def test_calls_leave_no_session_in_the_registry(database):
             assert (await call(direction)).code is OK
         assert (await call(step=Step(saga_id="rejected"))).sealed
         assert (await call(step=Step(saga_id="failed"))).code is grpc.StatusCode.UNKNOWN
+
     purged = barrier.purge(scoped, older_than=timedelta(days=1))
     assert (purged if database.plain else await purged) == 0
     assert database.effects() == ["ticket", "ticket"]

@@ -166,6 +166,7 @@ async def test_row_never_claims_work_whose_commit_failed(database, other, key, w
         assert failed == [UNKNOWN] * 8
         assert database.rows() == {}
         assert (await call(step=step_of(0))).code is OK
+
     assert ticket_count(other) == 1
     assert committed == [{"s-0/do/action": "done"}]
     assert caplog.text.count(OTHER_CONNECTION) == 1
@@ -349,14 +350,18 @@ async def test_session_of_a_running_call_is_refused_and_left_alone(database, cap
     """S2."""
     shared = database.sessions()
     monkeypatch.setattr(type(database.sessions), "__call__", lambda _: shared)
+
     async with running_participant(database) as participant, declared_step(database, add_effect) as call:
         held = participant.handlers.pause = Held()
         first = asyncio.create_task(participant.do(step_of(2)))
+
         await held.reached.wait()
         second = await call()
         held.go_on.set()
+
         assert (await first).code == OK
         assert second.code == UNKNOWN
+
     assert "another call is using this session" in caplog.text
     assert database.effects() == ["s-2"]
 
@@ -372,6 +377,7 @@ async def test_flask_sqlalchemy_works_as_its_error_says(sqlite_url, caplog):
     app = pytest.importorskip("flask").Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = sqlite_url
     db = flask_sqlalchemy.SQLAlchemy(app)
+
     with app.app_context():
         engine = db.engine
     async with database_at(sqlite_url, plain=True) as database:
@@ -380,4 +386,5 @@ async def test_flask_sqlalchemy_works_as_its_error_says(sqlite_url, caplog):
         advice = await refusal(database, sessionmaker(engine), caplog, lambda _: add_effect(db.session))
         assert "use its sessions" in advice
         await check_life_cycle(database, sessionmaker(engine))
+
     engine.dispose()

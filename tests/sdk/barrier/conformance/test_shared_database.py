@@ -105,10 +105,12 @@ async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres, 
     ):
         participant.handlers.pause = held = Held()
         first = asyncio.create_task(participant.do(STEP))
+
         await held.reached.wait()
         duplicate = asyncio.create_task(other.do(STEP))
         await eventually(database.has_lock_waiter, what="the duplicate waits for the row")
         held.go_on.set()
+
         assert (await duplicate).code is ABORTED
         assert (await other.do(STEP)).effect_id == (await first).effect_id
 

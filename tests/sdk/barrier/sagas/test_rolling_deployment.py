@@ -115,6 +115,7 @@ def test_later_seal_does_not_reject_a_pivot(old):
             before={"action 8": old.start, "action 9": old.stop, "lookup": looked_up.set},
         ),
     )
+
     assert [letter.reason for letter in end.dead_letters] == [saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN]
     assert end.state == saga_pb2.Saga.STATE_RUNNING
     assert entries() == [5]

@@ -198,7 +198,9 @@ def test_step_without_a_response_fits_every_kind_of_step(sessions):
     sale.retriable("after", note(Order("after")))
     sale.on_compensated("sorry", note(Order("sorry")))
     sale.on_dead_letter(page)
+
     checked = checked_definition(sale.definition(), "")
+
     assert checked.faults == ()
     assert checked.warnings == ()
 
@@ -238,16 +240,19 @@ async def test_converted_step_keeps_its_running_sagas(sessions, tmp_path, guaran
     ledger = f"sqlite:///{tmp_path}/sagas.db"
     held = sale.step("hold", old_hold(sale.input))
     sale.wait_for("paid", Order)
+
     async with amends.embedded(ledger, services=[old]) as client:
         await (await client.start(sale, Order("A7"), saga_id="declared")).step_response(held)
         async with client.open("driven") as saga:
             await saga.call("hold", old_hold(Order("B2")))
             saga.detach()
+
     async with amends.embedded(ledger, services=[new]) as client:
         await client.abort("declared")
         end = await client.handle("sale", "declared").wait()
         async with client.open("driven", resume="rerun") as saga:
             assert await saga.call("hold", new_hold(Order("B2"))) == Ticket("B2")
+
     assert type(end) is Compensated
     assert not end.unproven
     assert type(saga.outcome) is Committed

@@ -77,6 +77,7 @@ def test_a_release_that_renames_everything_finishes_undoes_and_resumes_older_sag
 
     old = deploy("old.py", "stop", request="Charge", field="", service='"shop.Cards"', function="charge", options="")
     assert old == ["charge 1", "charge 2", "charge 3"]
+
     new = deploy(
         "new.py",
         request="Payment",
@@ -85,6 +86,7 @@ def test_a_release_that_renames_everything_finishes_undoes_and_resumes_older_sag
         function="take_payment",
         options='aliases=["charge"]',
     )
+
     assert new == ["Committed", "Compensated", "charge 1", "refund 2", "refused"]
 
 

@@ -235,9 +235,11 @@ async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, o
     saga = Saga("whole", input=order, built_by=shop.service)
     saga.step("keep", keep(saga.input))
     saga.step("fail", fail(Note("")))
+
     async with shop.running(saga):
         books.checks = 0
         await shop.play("s", {"amount": 5000})
+
     first, second, _, (_, undone) = shop.seen
     assert first == second == undone
     assert first.amount == 100
@@ -319,10 +321,12 @@ async def test_every_reader_gets_the_built_input(shop):
     saga.on_compensated("sorry", note(Note(saga.input.speed)))
     saga.output(Note)(text=saga.input.speed)
     basket = {"lines": [{"sku": "b"}, {"sku": "a"}], "speed": "FAST", "desk": "SHOP", "price": 5000}
+
     async with shop.running(saga) as rehearsal:
         await shop.play("commits", basket)
         assert await rehearsal.client.handle(saga, "commits").result() == Note("fast")
         await shop.play("fails", basket | {"lines": []})
+
     assert [each.text for each in shop.seen] == ["a!", "b!", "shop", "shop", "fast", "fast"]
 
 
@@ -368,6 +372,7 @@ async def test_invalid_signal_is_refused_and_the_step_keeps_waiting(shop):
             await shop.signal("s", "reply", {"accepted": {"amount": 6000}})
         books.is_closed = True
         await shop.signal("s", "reply", {"accepted": {"amount": 5000}})
+
     assert [(each.amount, each.day) for each in shop.seen] == [(100, 2)]
 
 
@@ -388,12 +393,14 @@ async def test_python_payloads_do_not_need_the_builder(shop):
     saga = Saga("elsewhere", input=Note, built_by=other)
     reply = saga.wait_for("reply", Note)
     saga.step("note", note(reply.response))
+
     async with shop.running(saga) as rehearsal:
         async with refused(grpc.StatusCode.UNAVAILABLE, f"{other.name} did not build the Note"):
             await shop.start("s", {"text": ""})
         await rehearsal.client.start(saga, Note(""), saga_id="s")
         await rehearsal.client.signal("s", reply, Note("hello"))
         await rehearsal.settled("s")
+
     assert shop.seen == [Note("hello")]
 
 
@@ -424,12 +431,14 @@ async def test_missing_builder_ends_a_run_and_does_not_pause_the_outbox(shop, mo
     saga = Saga("unbuilt", input=Note, built_by=Service(f"{shop.service.name}Builder"))
     saga.step("note", note(saga.input))
     stored = StoredStart.encode(saga.name, start_request(saga.name, Note(""), "s", None, None))
+
     async with shop.running(saga) as rehearsal:
         with pytest.raises(CoordinatorUnavailableError, match="did not build the Note"):
             await rehearsal.client.run(saga, saga.input_type(text=""))
         router = Router(None, rehearsal.client, timedelta(seconds=5))
         with pytest.raises(PublishError, match="did not build the Note") as raised:
             await router.publish(SimpleNamespace(content_type=CONTENT_TYPE, payload=stored, headers={}))
+
     assert not isinstance(raised.value, PublisherUnavailableError)
 
 

@@ -113,12 +113,15 @@ def test_other_ways_are_refused_with_one_that_works(kind, detached):
     for call in (lambda: target(guest=parent.input.guest), target):
         with pytest.raises(DefinitionError, match=rf"write {name}\.bind\({kind.__name__}\)"):
             call()
+
     with pytest.raises(DefinitionError, match="call a saga with its input"):
         parent.retriable("bare", target)
     with pytest.raises(DefinitionError, match="call a saga with its input"):
         parent.retriable("unbound", target.bind(kind))
+
     with pytest.raises(DefinitionError, match=f"takes {kind.__name__}, not"):
         target.bind(Given)
+
     if kind in (Validated, HoldRequest):  # The class's own constructor refuses a reference.
         with pytest.raises((TypeError, ValueError)):
             kind(guest=parent.input.guest)

@@ -205,6 +205,7 @@ def test_computed_default_is_never_frozen_into_a_definition(factory):
     for call in (pay(cls(saga.input.amount)), pay(cls(1)), pay.bind(cls)(amount=1)):
         with pytest.raises(DefinitionError, match=r"the default of Version\d+\.token is computed"):
             saga.pivot("pay", call)
+
     saga.read_only("fixed", pay.bind(cls)(amount=1, token=factory()))
     saga.pivot("pay", pay(saga.input))
     recorder.play(saga, Cli('{"amount": 1}'))
@@ -330,11 +331,14 @@ def test_none_is_not_replaced_by_the_default_of_its_target():
     pay = recorder.step("pay", Pay)
     early = Saga("early", input=cls)
     early.pivot("pay", pay(Pay(ONE, early.input.currency)))
+
     with pytest.raises(InvalidRequestError, match=r"fills Pay\.currency, which does not accept None"):
         recorder.play(early, cls(None))
+
     late = Saga("late", input=cls)
     late.pivot("pay", pay(Pay(ONE, late.read_only("quote", quote(late.input)).response.currency)))
     assert "fills Pay.currency" in recorder.play(late, cls("GBP")).failure.message
+
     result = Saga("result", input=cls, output=Pay)
     result.output(Pay)(amount=ONE, currency=result.read_only("quote", quote(result.input)).response.currency)
     with pytest.raises(UnreadableAnswerError, match=r"fills Pay\.currency"):
@@ -365,6 +369,7 @@ def test_renamed_response_field_stops_the_step_that_reads_it(use):
     else:
         request = Items(items.skus if use == "binding" else [], items.urgent)
         saga.step("ship", ship(request), when=is_set(items.skus) if use == "condition" else None)
+
     renamed = version(("articles", list[str]), ("urgent", bool))(["a"], True)
     found = recorder.play(saga, Items([]), fault=Redeployed("pick", renamed))
     if use == "unread":

@@ -122,7 +122,9 @@ def test_typed_dict_keeps_exactly_its_keys(cls, address):
     saga.read_only("whole", ship(saga.input))
     returned = saga.read_only("label", label(saga.input.to)).response
     saga.read_only("bound", ship.bind(cls)(to={"city": returned.city}))
+
     text = str({"to": address}).replace("'", '"').replace("None", "null")
+
     for given in (cls(to=address), Cli(text)):
         assert state(recorder.play(saga, given)) == "COMMITTED"
         bound = cls(to={"city": address["city"]})

@@ -203,4 +203,5 @@ def test_default_that_has_become_invalid_reaches_the_compensation(monkeypatch):
     saga.step("book", book(booking))
     saga.pivot("pay", pay(saga.input))
     recorder.play(saga, Lines([]))
+
     assert recorder.calls[-1] == ("undo book", booking, None)

@@ -145,6 +145,7 @@ def test_references_fill_unions_tuples_nested_lists_and_json():
     )
     saga.for_each("pack", given.rows, lambda row: pack(Row(row)), kind="read_only", concurrency=1)
     recorder.play(saga, source(card=Card(number="4"), rows=[[1, 2], []]))
+
     details = {"saga": "s", "count": 2**60, "note": None, "fixed": [1]}
     assert [request for _, request in recorder.calls] == [
         Order(price=1, payment=Card(number="4"), grid=[[2**60], [1]], pair=(2**60, None), details=details),
@@ -186,6 +187,7 @@ def test_validator_runs_once_and_not_on_a_default():
     second = saga.read_only("second", echo(first.response))
     saga.read_only("bound", echo.bind(Fee)(amount=second.response.amount))
     saga.output(Fee)(amount=second.response.tip)
+
     for given in (Fee(amount=100), Cli('{"amount": 100}'), Grpcurl('{"amount": 100}')):
         recorder.play(saga, given)
         assert [(each.amount, each.tip) for _, each in recorder.calls] == [(130, 0), (130, 0), (160, 0)]
@@ -207,8 +209,10 @@ def test_json_does_not_bypass_a_validator():
     show = recorder.step("show", source)
     pack = recorder.step("pack", Row)
     direct.pivot("pack", pack(Row([direct.input.amount])))
+
     with pytest.raises(Refused, match="must be positive"):
         recorder.play(direct, Cli('{"amount": -1}'))
+
     checked.read_only("show", show(checked.input))
     checked.pivot("pack", pack(Row([checked.input.amount])), when=is_one_of(checked.input.size, Size.SMALL))
     assert "amount: Value error, must be positive" in recorder.play(checked, Cli('{"amount": -1}')).failure.message

@@ -176,11 +176,13 @@ def test_exported_protos_compile_to_the_served_descriptors(tmp_path):
     out = tmp_path / "set.binpb"
     includes = (tmp_path, CHECKOUT / "proto", Path(grpc_tools.__file__).with_name("_proto"))
     assert protoc.main(["protoc", *(f"-I{each}" for each in includes), f"-o{out}", *names]) == 0
+
     compiled = list(FileDescriptorSet.FromString(out.read_bytes()).file)
     for message in (each for file in compiled for top in file.message_type for each in (top, *top.nested_type)):
         for each in message.field:
             if each.json_name != "$value":
                 each.ClearField("json_name")
+
     assert len(compiled) == 6
     assert compiled == [file for file in descriptor_set([hotels.descriptor.file]).file if file.name in names]
 

@@ -55,6 +55,7 @@ def test_row_can_be_added_and_then_merged(given, engine):
     added = saga.pivot("add", recorder.step("add", Guest, Guest, add)(saga.input))
     saga.retriable("extend", recorder.step("extend", Guest, None, extend)(added.response))
     assert state(recorder.play(saga, given())) == "COMMITTED"
+
     with sqlmodel.Session(engine) as session:
         assert [each.model_dump() for each in session.exec(sqlmodel.select(Guest))] == [
             {"id": 1, "name": "Ada", "nights": 2}

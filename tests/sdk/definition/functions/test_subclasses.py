@@ -69,6 +69,7 @@ def test_pivot_that_returns_a_subclass_runs_once_and_warns_once(base, caplog):
     paid = saga.pivot("pay", recorder.step("pay", Payment, base, result)(saga.input)).response
     saga.retriable("file", recorder.step("file", base)(paid))
     saga.output(base)(cents=0)
+
     for _ in range(2):
         assert state(recorder.play(saga, Payment(UUID(int=1)))) == "COMMITTED"
         assert recorder.calls[1:] == [("file", base(cents=1))]

@@ -132,6 +132,7 @@ def test_conditions_items_defaults_and_the_output_read_nested_classes():
     saga.read_only("again", pay(Payment(given.id, given.price)))
     saga.output(Text)(email=given.owner.email)
     recorder.play(saga, Cli(f'{{"inner": {{"owner": {JSON}, "guests": [{JSON}], "price": 1.26}}}}'))
+
     guest, first, second = (request for _, request in recorder.calls)
     assert guest.email == LOWER
     assert recorder.output.email == LOWER
@@ -319,6 +320,7 @@ def test_calls_read_the_built_request_of_an_action_that_gave_no_response():
     step.compensated_by(recorder.step("refund", Text)(Text(step.request.email)))
     declined = saga.pivot("ship", recorder.step("ship", Model, result=decline).bind(Model)(email=saga.input.email))
     saga.on_compensated("sorry", send(Sorry(declined.request.email)))
+
     assert state(recorder.play(saga, Text(ANN))) == "COMPENSATED"
     assert emails(recorder, "find") == emails(recorder, "refund") == emails(recorder) == [LOWER]
 

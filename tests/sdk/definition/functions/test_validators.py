@@ -124,6 +124,7 @@ def test_request_reaches_the_lookup_and_compensation_after_a_lost_reply(cls, rem
     book.lookup(lambda request: recorder.calls.append(("find", request)))
     fields = {"day": saga.input.amount} | ({"amount": 100} if cls is WithFee else {})
     saga.step("book", book.bind(cls)(**fields), retry=ONCE)
+
     assert state(recorder.play(saga, Plain(1))) == "COMPENSATED"
     assert [call[:2] for call in recorder.calls] == [
         (name, recorder.calls[0][1]) for name in ("book", "find", "undo book")
@@ -182,8 +183,10 @@ def test_constructor_with_references_is_refused_only_if_its_validator_would_run_
     saga = Saga("constructor", input=Plain)
     fee = recorder.step("fee", Fee)
     upper = recorder.step("upper", Upper)
+
     with pytest.raises(DefinitionError, match=r"a validator sets Fee\.fee"):
         fee(Fee(saga.input.amount))
+
     saga.read_only("upper", upper(Upper(saga.input.amount, "eur")))
     recorder.play(saga, Plain(1))
     assert recorder.calls == [("upper", Upper(1, "EUR"))]
@@ -253,11 +256,13 @@ def test_action_applies_the_rules_that_an_older_class_lacks():
     saga = Saga("newer", input=Newer)
     saga.pivot("pay", recorder.step("pay", Newer)(saga.input))
     recorder.play(saga, OtherClass(Older(100, "EUR")))
+
     assert recorder.calls == [("pay", Newer(100, "EUR"))]
     assert (
         "Newer.currency: only this process's validator"
         in recorder.play(saga, OtherClass(Older(100, "eur"))).failure.message
     )
+
     failure = recorder.play(saga, OtherClass(Older(5000, "eur"))).failure
     assert failure.reason == "UNREADABLE_PAYLOAD"
     assert failure.message == "invalid Newer: DomainError: amount is too high"
@@ -329,8 +334,10 @@ def test_compensation_never_gets_another_id_than_its_action(monkeypatch):
     saga.step(
         "upload", recorder.step("upload", Upload, None, lose_reply, undo=True).bind(Upload)(name=saga.id), retry=ONCE
     )
+
     assert state(recorder.play(saga, Plain(1))) == "COMPENSATED"
     assert recorder.calls[0][1] == recorder.calls[1][1]
+
     monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
     assert "Upload.name a new value" in recorder.play(saga, Plain(1)).dead_letters[0].last_error
 

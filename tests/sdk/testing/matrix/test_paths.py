@@ -118,6 +118,7 @@ def test_scenario_has_faults_on_the_calls_that_it_reaches():
         ("pay", "action"),
         *(("seat", each) for each in ("action", "compensation", "null-compensation")),
     }
+
     faults = (
         "pay/action/reply-lost",
         "pay/action/late-arrival",
@@ -125,6 +126,7 @@ def test_scenario_has_faults_on_the_calls_that_it_reaches():
         "seat/compensation/reply-lost",
     )
     assert_pass(matrix, "sale/declined/no-fault", *(f"sale/declined/{each}" for each in faults))
+
     buggy = sales(declined(bug="accepts-a-rejected-retry"))
     assert "must lead to COMPENSATED" in findings(buggy, "sale/declined/pay/action/reply-lost")
 
@@ -232,6 +234,7 @@ def test_declared_branch_after_a_failure_gets_faults(gate):
     else:
         first = saga.wait_for("reply", Ticket, timeout=timedelta(seconds=5), on_timeout="continue")
         signals = {"reply": Ticket()}
+
     saga.step("seat", book(Ticket("seat")), when=is_set(first.response))
     standing = saga.step("standing", queue(Ticket("seat-2")), when=not_(is_set(first.response)))
     saga.on_compensated("apologise", look(Ticket()), when=is_set(standing.response))

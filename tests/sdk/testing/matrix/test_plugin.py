@@ -238,6 +238,7 @@ def test_named_cases_with_fixtures_do_not_explore_the_matrix(tmp_path):
 
 def test_each_case_is_a_test_with_a_replay_command(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-v", "-k", "debit and action and lost and not always and not then", "--fault-seed=7")
+
     name = "test_money.py::test_money[transfer/debit/action/reply-lost]"
     assert f"{name} FAILED" in output, output
     assert "transfer/debit/action/request-lost]" not in output

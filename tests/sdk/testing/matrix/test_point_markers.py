@@ -167,14 +167,18 @@ def test_proxy_behaves_like_the_fake():
     assert client.RefusedError is Client.RefusedError
     assert inspect.iscoroutinefunction(client.charges.create_async)
     assert inspect.signature(client.charges.create) == inspect.signature(fake.charges.create)
+
     with client as entered:
         assert entered is client
+
     client.balance += client.balance
     client.same = client.charges
     assert vars(fake)["same"] is fake.charges
     assert dataclasses.asdict(client.balance) == {"cents": 2}
+
     del client.same
     assert not hasattr(client, "same")
+
     copy.deepcopy(client).charges.create(1)
     copy.copy(client).charges.create(2)
     assert fake.charges.made == [2]

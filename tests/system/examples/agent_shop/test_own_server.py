@@ -16,6 +16,7 @@ def test_sync_server_runs_a_function_step_once_per_key(database):
         server = grpc.server(threads, [service_handler(payments)], [SyncStepInterceptor("payments")])
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
+
         try:
             with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
                 charge = channel.unary_unary("/agent_shop.Payments/Charge")
@@ -23,4 +24,5 @@ def test_sync_server_runs_a_function_step_once_per_key(database):
                 responses = [charge(request, metadata=as_step(key), timeout=30) for key in "aab"]
         finally:
             server.stop(None).wait()
+
     assert responses == [to_message(Receipt, Receipt(number)).SerializeToString() for number in (1, 1, 2)]

@@ -71,6 +71,7 @@ async def test_a_payout_that_is_terminated_after_its_transfer_is_sent_once(billi
     await billing.reach(days=4)
     await billing.start_payout("second")
     await billing.reach(days=5)
+
     assert [transfer.payout_id for transfer in billing.provider.transfers] == ["first"]
     assert await billing.running() == ["renewal-club-1"]
 

@@ -57,14 +57,17 @@ async def test_compensations_wait_for_in_flight_call(new_system: NewSystem, how:
     """S4, S5, S10: the call is then compensated if it may have run, and never retried."""
     lands = asyncio.Event()
     refused = asyncio.Event()
+
     async with new_system(abort_grace_s=20) as system:
         system.participant.does("b/action", replace(landing, until=lands))
         await begin_to_roll_back(system, how, refused)
         assert not [entry for entry in system.journal.read() if entry.direction == "compensation"]
+
         lands.set()
         saga = await system.wait_at_rest()
         assert saga.state == COMPENSATED
         assert not saga.unproven
+
         undone = {entry.step for entry in system.journal.read() if entry.direction == "compensation"}
         assert undone == {"a"} | ({"b"} if landing is not REFUSE else set()) | ({"c"} if how == "abort" else set())
         assert len(system.journal.begun("b")) == 1
@@ -81,6 +84,7 @@ async def test_call_is_cancelled_after_grace_period(new_system: NewSystem, how: 
         await begin_to_roll_back(system, how, asyncio.Event())
         begun_s = time.monotonic()
         saga = await system.wait_at_rest()
+
         assert time.monotonic() - begun_s < SOON_S, "it was cancelled, not left to its deadline"
         assert saga.state == COMPENSATED
         assert not saga.unproven
@@ -95,12 +99,14 @@ async def test_an_abort_while_the_only_call_is_in_flight(new_system: NewSystem) 
     lands = asyncio.Event()
     saga = timeline("v08-alone")
     undoable(saga, "a", KEYED, retry=LONG)
+
     async with new_system(abort_grace_s=20) as system:
         system.participant.does("a/action", Reply(until=lands))
         await system.start(saga)
         await eventually(lambda: bool(system.journal.begun("a")), what="a is in flight")
         for _ in range(2):
             assert (await system.operator.abort()).abort_requested
+
         lands.set()
         found = await system.wait_at_rest()
         assert found.state == COMPENSATED

@@ -44,9 +44,11 @@ async def test_abort_interrupts_backoff(ledger_url: str, tmp_path: Path, promise
         await system.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         aborted_s = time.time()
         assert (await system.operator.abort()).abort_requested
+
         saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert saga.unproven == (promise is KEYED)
+
         (undo,) = system.journal.begun("b", "compensation")
         assert undo.time_s - aborted_s < SOON_S
         assert len(system.journal.begun("b")) == 1

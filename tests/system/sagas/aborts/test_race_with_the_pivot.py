@@ -99,6 +99,7 @@ async def test_an_abort_between_the_decision_and_its_write(timeline_ledger: str)
         await node.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
         await eventually(lambda: ledger.decisions == 1, what="the decision about the pivot is made")
         assert await abort(node)
+
         ledger.held_back.set()
         end = (await node.end(S)).saga
         assert end.state == SagaState.COMPENSATED
@@ -124,19 +125,23 @@ async def test_either_abort_or_pivot_wins(timeline_ledger: str, *, abort_first: 
         kept = await ledger.put_definition(stored(definition()))
         await node.engine.start(StartRequest(saga_id=S, definition=kept, input=b""))
         await called.wait()
+
         with writer_blocked(timeline_ledger):
             plug = asyncio.create_task(ledger.heartbeat(SystemClock().now()))
             first = asyncio.create_task(abort(node)) if abort_first else None
+
             await eventually(lambda: ledger.aborts == abort_first, what="the abort waits")
             answered.set()
             await eventually(lambda: ledger.decisions == 1, what="the decision waits")
             aborting = first or asyncio.create_task(abort(node))
             await eventually(lambda: ledger.aborts == 1, what="the abort waits")
+
         await asyncio.gather(plug, return_exceptions=True)
         accepted = await aborting
         end = (await node.end(S)).saga
         sides = node.participants.sides(S)
         assert await abort(node) is accepted
+
     if accepted:
         assert end.state == SagaState.COMPENSATED
         assert (end.failure.reason if end.failure else "") == "ABORTED"

@@ -36,8 +36,10 @@ async def test_late_abort_only_opens_dead_letter(new_system: NewSystem, step: st
     async with new_system() as system:
         system.participant.does(f"{step}/action", ASKS)
         system.network.does(f"{step}/action", *fates)
+
         await system.start(definition(ATTEMPT if fates == (Fate.PASS,) else SILENT))
         saga = await system.once(lambda saga: saga.state != saga_pb2.Saga.STATE_RUNNING)
+
         system.verify(saga)
         assert saga.state == saga_pb2.Saga.STATE_COMMITTED
         assert saga.attention_required

@@ -42,6 +42,7 @@ async def test_queued_call_is_dropped_on_abort(tmp_path: Path) -> None:
     ):
         request = announcement("full", full.address)
         request.instance.capacity = 1
+
         await coordinator.registry.RegisterParticipant(request)
         await coordinator.client.start(saga, ScenarioInput(), saga_id="first")
         await eventually(lambda: full.has_seen(1), what="it is full")
@@ -51,6 +52,7 @@ async def test_queued_call_is_dropped_on_abort(tmp_path: Path) -> None:
         await handle.abort("changed my mind")
         ended = await handle.wait(BOUND)
         found = await handle.get()
+
     assert isinstance(ended, Compensated)
     assert [row.state for row in found.intents] == [saga_pb2.Intent.STATE_DROPPED]
     assert not found.unproven

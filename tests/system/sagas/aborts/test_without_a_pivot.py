@@ -36,8 +36,10 @@ async def test_abort_before_retriable_step_is_accepted(new_system: NewSystem) ->
         await system.start(definition())
         await eventually(lambda: bool(system.journal.begun("a")), what="a is in flight")
         aborted = await system.operator.abort()
+
         assert aborted.abort_requested
         assert not aborted.point_of_no_return_passed
+
         works.set()
         assert (await system.wait_at_rest()).state == saga_pb2.Saga.STATE_COMPENSATED
         assert not system.journal.begun("r")
@@ -57,8 +59,10 @@ async def test_abort_after_retriable_intent_is_refused(new_system: NewSystem) ->
             refusal = await refused(system.operator.abort())
             assert (refusal.code, refusal.reason) == PAST_POINT
         assert await system.get() == before
+
         works.set()
         assert (await system.wait_at_rest()).state == saga_pb2.Saga.STATE_COMMITTED
+
         refusal = await refused(system.operator.abort())
         assert (refusal.code, refusal.reason) == PAST_POINT
         assert [entry.verb for entry in await system.operator.audit()] == ["AbortSagaRefused"]

@@ -101,6 +101,7 @@ async def test_a_parent_says_why_it_waits_and_links_to_its_child(address):
     }.items():
         assert [line.split()[0] for line in (await cli("saga", "list", *options.split())).splitlines()[1:]] == expected
     assert "dead-letter::stuck: fine" in await cli("definition", "get", "dead-letter::stuck")
+
     async with serve_console(Config(coordinator=address, port=0)) as url, httpx.AsyncClient(trust_env=False) as web:
         for path, expected in {
             "/sagas/p": 'Waiting for the child saga <a class="id" href="/sagas/p~ship">',
@@ -145,23 +146,29 @@ async def test_a_json_parent_names_a_given_or_a_registered_child(tmp_path, addre
     exported = await cli("definition", "get", "blocked", "--json")
     (tmp_path / "blocked.json").write_text(exported)
     assert (await cli("definition", "apply", "blocked.json")).endswith(": unchanged\n")
+
     steps = [{"name": "go", "kind": "STEP_KIND_PIVOT", "action": {"saga": {"name": "blocked"}}}]
     steps[0]["action"]["request"] = {"bindings": [{"target": "sku", "input": "sku"}]}
     tour = {"name": "tour", "input_type": json.loads(exported)["input_type"], "steps": steps}
     (tmp_path / "tour.json").write_text(json.dumps(tour))
     assert "there is no definition 'blocked'" in await cli("check", "tour.json", exit_code=1)
+
     checked = await cli("check", "tour.json", "blocked.json")
     against = await cli("check", "tour.json", "--against", address)
     assert "child saga stuck, version" in against
     assert "unfinished saga" not in against
+
     os.mkfifo(tmp_path / "pipe")
     writing = asyncio.to_thread((tmp_path / "pipe").write_text, json.dumps(tour))
     piped, _ = await asyncio.gather(cli("check", "pipe", "--against", address), writing)
+
     assert piped == against.replace("(tour.json)", "(pipe)")
     assert "child saga stuck, version" in checked
     assert "on_dead_letter, for each dead letter" in checked
+
     version = (await cli("definition", "apply", "tour.json")).split()[1].rstrip(":")
     assert f"tour: fine, version {version}" in checked
+
     listed = json.loads(await cli("definition", "list", "--json", "--name", "tour"))
     assert [each["version"] for each in listed["definitions"]] == [version]
 

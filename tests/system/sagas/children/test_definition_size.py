@@ -118,7 +118,9 @@ def test_json_definitions_that_name_each_other_are_refused_by_the_limit(tmp_path
     definitions = [leaf, *(by_name(f"g{number + 1}", f"g{number}", 3) for number in range(8))]
     for each in definitions:
         (tmp_path / f"{each.name}.json").write_text(MessageToJson(each))
+
     result = CliRunner().invoke(app, ["check", "--json", *map(str, sorted(tmp_path.iterdir()))])
+
     reports = json.loads(result.stdout)["definitions"]
     assert [bool(each["faults"]) for each in reports] == [False] * 5 + [True] * 4
     assert all("exceed 3000000 bytes" in json.dumps(each["faults"]) for each in reports[5:])

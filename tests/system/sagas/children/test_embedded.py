@@ -18,12 +18,14 @@ TIMEOUT = timedelta(seconds=60)
 def test_children_continue_after_a_restart(tmp_path):
     url = f"sqlite:///{tmp_path / 'sagas.db'}"
     depot = Depot()
+
     with amends.embedded_sync(url, services=[depot]) as sagas:
         handle = sagas.start(order, TWO_PARCELS, saga_id="o")
         handle.child(ship, 0, timeout=TIMEOUT).signal(delivered, Delivery())
     with amends.embedded_sync(url, services=[depot]) as sagas:
         handle = sagas.handle(order, "o")
         handle.child(ship, 1, timeout=TIMEOUT).signal(delivered, Delivery())
+
         assert isinstance(handle.wait(TIMEOUT), Committed)
         assert {saga.saga_id: saga.parent_saga_id for saga in sagas.list()} == {
             "o": "",
@@ -32,6 +34,7 @@ def test_children_continue_after_a_restart(tmp_path):
         }
         assert [saga.saga_id for saga in sagas.list(without_parent=True)] == ["o"]
         assert sorted(saga.saga_id for saga in sagas.list(parent="o", page_size=1)) == ["o~ship.0", "o~ship.1"]
+
     assert depot.counts == {"booked Oslo": 1, "booked Rome": 1}
 
 
@@ -57,8 +60,10 @@ def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, i
     incomplete.step("no_undo", leg(incomplete.input))
     engine = create_engine(f"sqlite:///{tmp_path / 'service.db'}")
     barrier.TABLES.create_all(engine)
+
     with caplog.at_level(logging.WARNING, "amends.barrier"):
         assert barrier.purge(sessionmaker(engine), older_than=timedelta(days=days)) == 0
+
     engine.dispose()
     assert (f"than {days} days, but saga 'long-tour' may run for 80 days, 1:00:00" in caplog.text) is is_warned
     assert "long-leg" not in caplog.text
@@ -69,6 +74,7 @@ def test_deleted_family_runs_again_with_new_children(tmp_path):
     """S9."""
     settings = {"retention_s": 2, "delete_after_s": 2.5, "sweep_interval_s": 0.1}
     starts = []
+
     with amends.embedded_sync(f"sqlite:///{tmp_path / 'sagas.db'}", services=[Depot()], settings=settings) as sagas:
         for _ in range(2):
             handle = sagas.start(order, TWO_PARCELS, saga_id="o")
@@ -78,4 +84,5 @@ def test_deleted_family_runs_again_with_new_children(tmp_path):
                 child.signal(delivered, Delivery())
             assert isinstance(handle.wait(TIMEOUT), Committed)
             eventually_blocking(lambda: not list(sagas.list()), what="the family is deleted")
+
     assert starts[0] != starts[1]

@@ -70,12 +70,15 @@ async def test_a_parent_reads_the_output_of_its_child(rehearsal, depot):
     first = parent.pivot("first", shipment(parent.input.first))
     parent.retriable("skipped", notice(OSLO), when=is_one_of(first.response.city, "Rome"))
     parent.output(Shipped)(city=first.response.city, tracking=first.response.tracking)
+
     handle = await rehearsal.client.start(parent, TWO_PARCELS, saga_id="p")
     child = await handle.child(first)
     await child.signal(delivered, Delivery())
+
     assert (
         await handle.result() == await child.result() == await handle.step_response(first) == Shipped("Oslo", "to-Oslo")
     )
+
     saga = await handle.get()
     assert saga.intents[0].child_saga_id == "p~first"
     assert (await child.get()).parent_saga_id == "p"
@@ -281,6 +284,7 @@ async def test_a_notice_may_have_empty_fields(rehearsal, depot):
 async def test_a_client_driven_saga_calls_its_handler(rehearsal, depot):
     depot.is_frozen = True
     client = rehearsal.client
+
     options = {"idle_timeout": DAY, "saga_timeout": 366 * DAY, "create": True}
     for block in (
         client.open("a", on_dead_letter=Depot.page),
@@ -290,6 +294,7 @@ async def test_a_client_driven_saga_calls_its_handler(rehearsal, depot):
             await saga.call("book", Depot.book(OSLO))
             assert isinstance(await saga.abort(), CompensationFailed)
         await rehearsal.settled(saga.saga_id)
+
     assert [letter.saga_id for letter in depot.letters.values()] == ["a", "b"]
 
 
@@ -339,12 +344,15 @@ async def test_a_sleep_from_data_postpones_the_default_timeout_after_the_pivot(r
     saga.sleep("grace", saga.input.pause)
     saga.retriable("tell", Depot.tell(OSLO))
     began = rehearsal.now
+
     handle = await rehearsal.client.start(saga, Reminder(began + 30 * DAY, 2 * DAY))
     await asyncio.sleep(DAY.total_seconds())
     rehearsal.kill()
+
     assert not (await rehearsal.settled(handle.saga_id)).dead_letters
     assert depot.counts == {"told Oslo": 1}
     assert (rehearsal.now - began).days == 32
+
     with pytest.raises(InvalidRequestError, match="grace would sleep beyond the limit of 400 days"):
         await rehearsal.client.start(saga, Reminder(began, 401 * DAY))
 

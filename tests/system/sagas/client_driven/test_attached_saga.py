@@ -42,9 +42,11 @@ async def test_leaving_the_block_decides_nothing(client, store):
     assert isinstance(await raised(saga, fail), KeyError)
     assert saga.outcome is None
     assert (await client.get("s")).state == Saga.STATE_RUNNING
+
     for late in (saga.commit(), saga.abort(), saga.call("b", take, Item("b"))):
         with pytest.raises(amends.SagaNotRunningError):
             await late
+
     async with client.attach("s") as saga:
         assert isinstance(await saga.abort("declined"), Compensated)
     assert store.log == ["a", "undo a"]
@@ -58,6 +60,7 @@ async def test_saga_stays_open_while_clients_attach_and_then_times_out(client, s
         async with client.attach("s", create=True, idle_timeout=timedelta(seconds=1), timeout=timedelta(seconds=1)):
             await asyncio.sleep(stay_s)
         assert (await client.get("s")).state == Saga.STATE_RUNNING
+
     await asyncio.sleep(110)
     async with client.attach("s") as saga:
         assert type(saga.outcome) is Compensated
@@ -66,6 +69,7 @@ async def test_saga_stays_open_while_clients_attach_and_then_times_out(client, s
             await saga.call("b", take, Item("b"))
         with pytest.raises(amends.SagaCompensated):
             await saga.commit()
+
     assert store.log == ["a", "undo a"]
 
 
@@ -73,10 +77,12 @@ async def test_saga_stays_open_while_clients_attach_and_then_times_out(client, s
 async def test_commit_waits_for_no_client_but_keeps_no_open_step(client, store):
     store.on_take = lambda _: asyncio.sleep(3)
     slow = asyncio.create_task(add(client, "a", create=True, **TIMEOUTS))
+
     await asyncio.sleep(1)
     async with client.attach("s") as saga, client.attach("s") as other:
         with pytest.raises(amends.StepsOpenError):
             await saga.commit()
+
         recorded = await slow
         await saga.commit()
         assert await other.call("a", take, Item("a")) == recorded
@@ -84,6 +90,7 @@ async def test_commit_waits_for_no_client_but_keeps_no_open_step(client, store):
             await other.call("b", take, Item("b"))
         with pytest.raises(amends.PastPointOfNoReturnError):
             await other.abort()
+
     assert store.log == ["a"]
 
 
@@ -119,9 +126,11 @@ async def test_mistakes_are_named_and_create_nothing(client, store):
     }.items():
         with pytest.raises(amends.AmendsError, match=message):
             await add(client, "a", **options)
+
     assert [saga async for saga in client.list()] == []
     with pytest.raises(amends.DefinitionError, match=r"client\.attach"):
         await client.attach("s").commit()
+
     async with client.open("s"):
         with pytest.raises(amends.SagaIdInUseError, match="single driver"):
             await add(client, "a", create=True, **TIMEOUTS)

@@ -28,11 +28,13 @@ async def test_operator_resolves_an_effect_and_reads_a_late_report(tmp_path):
         await node.announce("steps", participant.address)
         client = await RawClient(node.channel).open()
         await client.announce("hotel")
+
         await client.report("hotel", outcome_unknown=True)
         finding = ("happened", "--reason", "checked", "--response", '{"effectId": "found"}')
         await amends(node, "deadletter", "resolve", "s/hotel/action/1", *finding)
         await client.finished()
         await client.report("hotel", "late")
         saga = json.loads(await amends(node, "saga", "get", "s", "--json"))
+
     assert saga["intents"][1]["request"]["effectId"] == "found"
     assert saga["deadLetters"][1]["compensationRequest"]["effectId"] == "late"

@@ -53,9 +53,11 @@ async def test_rejection_and_reused_name_leave_the_saga_running(client, store):
             assert rejected.value.reason == "SOLD_OUT"
             assert rejected.value.message == "sold-out is unavailable"
             assert isinstance(await raised(saga.effect("e", undo=drop), lambda e: e.reject("full")), StepRejected)
+
         with pytest.raises(amends.StepNameInUseError):
             await saga.call("a", take, Item("b"))
         await asyncio.gather(saga.call("b", take, Item("b")), saga.call("b", take, Item("b")))
+
     assert saga.outcome == Committed(saga.saga_id, None)
     assert store.log == ["b"]
 
@@ -151,8 +153,10 @@ async def test_replaced_driver_cannot_commit_or_abort(client, store):
 
         first = client.open()
         assert isinstance(await raised(first, body), KeyError if error else amends.DriverReplacedError)
+
         async with client.open(first.saga_id, resume=True) as third:
             await third.call("a", take, Item("a"))
+
     assert store.log == ["a", "a"]
 
 
@@ -232,6 +236,7 @@ async def test_mistakes_are_named_and_record_nothing(client, store):
         }.items():
             with pytest.raises(amends.AmendsError, match=message):
                 await mistake()
+
     assert (await client.get(saga.saga_id)).step_count == 0
 
 
@@ -239,13 +244,16 @@ async def test_mistakes_are_named_and_record_nothing(client, store):
 async def test_start_by_name(client, store):
     with pytest.raises(amends.DefinitionNotFoundError):
         await client.start("one", Item("a"))
+
     one = amends.Saga("one", input=Item, output=Receipt)
     one.output(Receipt)(key=one.step("take", take(one.input)).response.key)
     await client.run(one, Item("a"))
+
     assert (await client.run("one", Item("b"), saga_id="b", output=Receipt)).output == Receipt("b/take/action")
     assert (await client.handle("one", "b").result()).TypeName().endswith(".Receipt")
     with pytest.raises(amends.InvalidRequestError):
         await client.start("one", Receipt("c"))
+
     with pytest.raises(DefinitionError, match="dataclass"):
         await client.start("one", Item("c"), output=object)
     assert store.log == ["a", "b"]

@@ -63,14 +63,17 @@ async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, st
         await saga.call("quote", take, Item("quote"), read_only=True)
         with pytest.raises(StepRejected):
             await saga.call("rare", take, Item("sold-out"))
+
         for name in ("tea", "cup"):
             await saga.call(name, take, Item(name))
         saga.detach()
+
     async with client.open("s", resume="rerun") as saga:
         await saga.call("tea", take, Item("tea"))
         saga.keep("cup", "unknown")
         with pytest.raises(amends.DefinitionError, match="got list"):
             saga.keep(["cup"])
+
     assert saga.outcome == Committed("s", None)
     assert store.log == ["quote", "tea", "cup"]
     assert not saga.outcome.unproven

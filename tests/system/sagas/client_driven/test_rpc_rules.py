@@ -53,6 +53,7 @@ async def test_client_continues_after_a_rejection(rehearsal, steps, client):
     assert rejection.status_code == "FAILED_PRECONDITION"
     assert rejection.message == "out of stock"
     assert (await client.execute("a")).intent.response == packed(DoResponse(effect_id="id-a", name="a"))
+
     saga = await client.commit()
     assert saga.state == Saga.STATE_COMMITTED
     assert saga.step_count == 2
@@ -76,8 +77,10 @@ async def test_abort_compensates_newest_first_then_runs_the_apology(rehearsal, s
     own_name = Binding(target="effect_id", step_response=StepField(step="d", path="name"))
     await client.execute("d", options=Step(compensation=call(UNDO, bindings=[own_name])))
     await client.abort()
+
     assert await reason(client.commit()) == "SAGA_NOT_RUNNING"
     assert await reason(client.announce("hotel")) == "SAGA_NOT_RUNNING"
+
     saga = await client.finished()
     assert saga.state == Saga.STATE_COMPENSATED
     assert not saga.unproven
@@ -154,12 +157,14 @@ async def test_resume_replaces_the_driver(rehearsal, steps, client):
     recorded = await client.execute("a")
     await client.announce("hotel")
     second = RawClient(rehearsal.channel)
+
     assert (await second.open()).driver == 0
     assert (await second.open(request_id="first")).driver == 1
     assert [(await second.open(resume=True, request_id="second")).driver for _ in range(2)] == [2, 2]
     for request in (client.execute("a"), client.announce("b"), client.commit(), client.keep_alive()):
         assert await reason(request) == "DRIVER_REPLACED"
     assert await reason(client.abort(driver=1)) == "DRIVER_REPLACED"
+
     await client.report("hotel", "booking")
     assert await second.execute("a") == recorded
     assert (await second.announce("hotel")).intent.response == packed(UndoRequest(effect_id="booking"))
@@ -278,9 +283,11 @@ async def test_late_report_opens_one_dead_letter(rehearsal, steps, client):
     """S8."""
     await client.announce("hotel", by_key=True)
     assert (await client.finished()).unproven
+
     for _ in range(2):
         await client.report("hotel", "booking")
     saga = (await client.stub.WaitSaga(pb.WaitSagaRequest(saga_id="s"))).saga
+
     (letter,) = saga.dead_letters
     assert saga.state == Saga.STATE_COMPENSATED
     assert letter.reason == DeadLetter.REASON_LATE_REPORT
@@ -330,6 +337,7 @@ async def test_invalid_requests_name_their_field_and_change_nothing(rehearsal, s
     await client.announce("hotel")
     before = await client.get()
     foreign = Step(compensation=call(UNDO, bindings=[Binding(target="name", step_response=StepField(step="a"))]))
+
     for path, request in (
         ("idle_timeout", client.open(idle_s=0)),
         ("timeout", client.open(timeout=timedelta(days=401))),

@@ -48,12 +48,14 @@ async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
         recorded = [await client.execute("a"), await client.execute("rejected")]
         await asyncio.gather(client.execute("b"), client.execute("c"))
         await client.announce("hotel", by_key=True)
+
     async with in_process_coordinator(tmp_path, **ledger) as node, serving(steps, node):
         client = await RawClient(node.channel).open(resume=True)
         assert client.driver == 2
         assert [await client.execute("a"), await client.execute("rejected")] == recorded
         await client.report("hotel", outcome_unknown=True)
         await client.finished()
+
     assert [steps.log[3], *sorted(steps.log[4:6]), *steps.log[6:]] == [
         "undo hotel",
         "undo id-b",
@@ -61,13 +63,16 @@ async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
         "undo id-a",
         "do sorry",
     ]
+
     async with in_process_coordinator(tmp_path, **ledger) as node:
         client = RawClient(node.channel)
         await client.report("hotel", "booking")
         assert (await client.get()).dead_letters[0].compensation_request == packed(UndoRequest(effect_id="booking"))
+
         (saga,) = (
             await node.sagas.ListSagas(pb.ListSagasRequest(definition_name="client:trip", participant="steps"))
         ).sagas
+
         assert saga.state == Saga.STATE_COMPENSATED
         assert saga.step_count == 5
         assert saga.succeeded_step_count == 3
@@ -95,16 +100,20 @@ async def test_every_request_works_at_any_node(tmp_path, postgres_ledger, steps)
         there = await RawClient(second.channel).open(request_id="token")
         one, same = await asyncio.gather(here.execute("a"), there.execute("a"))
         assert one.intent.response == same.intent.response
+
         await here.announce("hotel")
         await there.report("hotel", "booking")
         await here.keep_alive()
         await there.open(resume=True)
+
         assert (await refused(here.keep_alive())).reason == "DRIVER_REPLACED"
         assert (await refused(here.abort(driver=here.driver))).reason == "DRIVER_REPLACED"
+
         await there.open(resume=True)
         here.driver = there.driver  # the first node's copy still has the previous number
         assert (await here.commit(commit_step("ship", "PIVOT"))).state == Saga.STATE_COMMITTED
         assert (await there.finished()).state == Saga.STATE_COMMITTED
+
     assert steps.log == ["do a", "do ship"]
 
 
@@ -116,9 +125,12 @@ async def test_retention_removes_the_steps(tmp_path, steps):
         async with asyncio.timeout(30):
             while not (saga := await client.get()).purged:
                 await pause()
+
         assert saga.state == Saga.STATE_COMMITTED
         assert saga.step_count == 1
+
         await client.open(resume=True)
         assert (await refused(client.execute("a"))).reason == "SAGA_NOT_RUNNING"
+
     assert query(tmp_path / "ledger.db", "SELECT * FROM saga_step") == []
     assert "card-4242" not in str(query(tmp_path / "ledger.db", "SELECT content FROM saga_definition"))

@@ -106,9 +106,11 @@ def test_reused_step_equals_a_step_that_is_built(monkeypatch):
     for name, options in (("Bad", {}), ("mine", {"participant": "Bad"})):
         with pytest.raises(DefinitionError, match="'Bad'"):
             StepRequests("saga").execute(name, Do, DoRequest(), None, None, options)
+
     foreign = Undo(name=RollbackReferences(StepRequests("other").scope).action_key)
     with pytest.raises(DefinitionError, match="use its own references"):
         StepRequests("saga").execute("step", Do, DoRequest(), foreign, None, {})
+
     monkeypatch.setattr(StepRequests, "reuses_steps", False)
     assert reused == requests()
 
@@ -326,12 +328,14 @@ async def test_stopping_node_hands_a_waiting_request_to_its_successor(traffic, s
         await server.__aenter__()
         driving = asyncio.create_task(drive(await streaming(await client.__aenter__())))
         await eventually(lambda: traffic.transfers, what="the step is on the stream")
+
     try:
         async with in_process_coordinator(tmp_path, port=node.address.rpartition(":")[2]):
             assert isinstance(await driving, Committed)
     finally:
         await client.close()
         await server.__aexit__(None, None, None)
+
     assert steps.log == ["do a", "do b"]
 
 
@@ -358,6 +362,7 @@ async def test_two_nodes_behind_nginx_share_sagas(traffic, steps, tmp_path, post
                     await streaming(client)
                     outcomes = await asyncio.gather(*(drive(client, turn + number) for number in range(4)))
                     assert all(isinstance(outcome, Committed) for outcome in outcomes)
+
     assert len(steps.log) == len(set(steps.log)) == 24
     assert traffic.starts
     assert traffic.unary

@@ -59,6 +59,7 @@ async def test_client_is_killed_at_every_point(store, tmp_path):
         await store.check(end)
         assert not (await client.get(saga.saga_id)).dead_letters
         ends[saga.saga_id.split(".")[0]] = type(end)
+
     committed = ("after-commit", "during-ship", "during-notify")
     assert ends == {point: Committed if point in committed else Compensated for point in sync_programs.KILL_POINTS}
 

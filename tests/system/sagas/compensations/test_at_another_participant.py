@@ -30,10 +30,13 @@ async def test_compensation_elsewhere_is_unproven(new_system: NewSystem) -> None
     async with new_system() as system:
         system.network.does("b/action", Fate.LATE)
         system.participant.does("b/compensation", MISSING)
+
         await system.start(definition())
         saga = await system.wait_at_rest()
+
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert saga.unproven
+
         (undo,) = (
             each for each in saga.intents if (each.step, each.direction) == ("b", saga_pb2.DIRECTION_COMPENSATION)
         )
@@ -60,6 +63,7 @@ async def test_the_seal_of_another_participant_proves_nothing(new_system: NewSys
         system.network.does("b/action", Fate.LATE)
         await system.start(looked_up_elsewhere())
         saga = await system.wait_at_rest()
+
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert saga.unproven
         assert {(row.direction, row.participant) for row in saga.intents} == {

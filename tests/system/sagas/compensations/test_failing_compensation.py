@@ -73,8 +73,10 @@ async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
     async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
         system.participant.does("c/action", REFUSE)
         system.participant.does("b/compensation", FAIL)
+
         await system.start(definition(CONTINUE, SHORT))
         saga = await system.once(lambda saga: saga.state == FAILED)
+
         system.verify(saga)
         assert [(each.step, each.reason) for each in saga.dead_letters] == [
             ("b", saga_pb2.DeadLetter.REASON_BUDGET_SPENT)
@@ -82,6 +84,7 @@ async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
         assert saga.compensations_owed == 1
         assert system.participant.effects("a") == 0
         assert system.participant.effects("b") == 1
+
         system.participant.does("b/compensation", OK)
         await system.operator.retry(await system.operator.open_letter("b", "compensation"))
         system.verify(await system.once(lambda saga: saga.state == COMPENSATED))
@@ -94,12 +97,15 @@ async def test_halt_waits_for_dead_letter(tmp_path: Path) -> None:
     async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
         system.participant.does("c/action", REFUSE)
         system.participant.does("b/compensation", FAIL)
+
         await system.start(definition(HALT, SHORT))
         saga = await system.once(lambda saga: saga.state == FAILED)
+
         system.verify(saga)
         assert saga.compensations_owed == 2
         assert system.participant.effects("a") == 1
         assert not system.journal.begun("a", "compensation")
+
         await system.operator.resolve(await system.operator.open_letter("b", "compensation"), "UNDONE_BY_HAND")
         system.verify(await system.once(lambda saga: saga.state == COMPENSATED))
         assert system.participant.effects("a") == 0

@@ -33,10 +33,12 @@ async def test_undo_binds_a_large_input_and_a_large_response(tmp_path, size, lim
     first = saga.step("first", Do(name=saga.input.note))
     first.compensated_by(Undo(effect_id=first.response.effect_id, name=saga.input.note))
     saga.pivot("second", Do())
+
     async with in_process_coordinator(tmp_path, payload_limit_bytes=limit) as coordinator:
         server = ParticipantServer("steps", coordinator=coordinator.address)
         server.add(servicer)
         async with server:
             end = await coordinator.client.run(saga, pb.ScenarioInput(note="x" * size), timeout=timedelta(seconds=60))
+
     assert isinstance(end, Compensated)
     assert undone == [(size, size)]

@@ -38,12 +38,15 @@ async def test_compensation_is_null_at_same_participant(database: BarrierDatabas
     async with barred(database, tmp_path) as system:
         system.network.does("b/action", Fate.LATE)
         system.network.does("b/compensation", Fate.DOUBLED)
+
         saga = await system.wait_at_rest(undone_by(GUARDED))
+
         assert saga.state == COMPENSATED
         assert not saga.unproven
         assert await system.network.deliver("b/compensation") == [OK]
         assert set(await system.network.deliver("b/action")) == {REFUSED}
         assert system.network.targets["b/compensation"] == {"same"}
+
         (undo,) = (row for row in saga.intents if row.direction == saga_pb2.DIRECTION_COMPENSATION)
         assert undo.state == saga_pb2.Intent.STATE_SUCCEEDED
         assert undo.attempt_count == 1

@@ -74,8 +74,10 @@ async def test_compensation_order_and_on_compensated_steps(tmp_path: Path) -> No
         system.script(pivot=["reject"], undo_left=["delay:300"], undo_right=["delay:300"])
         handle = await client.start(diamond(), ScenarioInput(), saga_id="diamond")
         assert isinstance(await handle.wait(), Compensated)
+
         undone = [span(system.journal, step, "compensation") for step in ("left", "right", "first")]
         assert undone[2][0] >= max(undone[0][1], undone[1][1])
+
         ended = await system.saga_once(client, "diamond", follow_ups_done)
         entries = [each for each in system.journal.read() if each.step in ("told", "also") and each.event == "effect"]
         assert [(each.step, each.name) for each in entries] == [("told", "SCRIPTED"), ("also", "SCRIPTED")]

@@ -57,14 +57,18 @@ async def test_continue_compensates_past_dead_letter(new_system: NewSystem, how:
         system.participant.does("d/action", REFUSE)
         system.participant.does("b/compensation", REFUSE)
         system.participant.does("a/compensation", Reply(until=works))
+
         await system.start(definition(CONTINUE))
         await eventually(lambda: bool(system.journal.begun("a", "compensation")), what="the oldest is being undone")
         waits = await system.get()
+
         assert waits.state == COMPENSATING
         assert waits.compensations_owed == 2
         assert waits.attention_required
+
         await settle(system, how)
         assert (await system.get()).state == COMPENSATING
+
         works.set()
         saga = await system.once(lambda saga: saga.state == COMPENSATED)
         system.verify(saga)
@@ -80,11 +84,13 @@ async def test_halt_blocks_earlier_compensations(new_system: NewSystem, how: str
         system.participant.does("d/action", REFUSE)
         system.participant.does("b/compensation", REFUSE)
         system.participant.does("c/compensation", Reply(until=works))
+
         await system.start(definition(HALT))
         await system.operator.open_letter("b", "compensation")
         await settle(system, how)
         await system.once(lambda saga: not saga.attention_required)
         assert not system.journal.begun("a", "compensation")
+
         works.set()
         saga = await system.once(lambda saga: saga.state == COMPENSATED)
         system.verify(saga)
@@ -97,11 +103,14 @@ async def test_halt_waits_for_operator(new_system: NewSystem) -> None:
     async with new_system() as system:
         system.participant.does("d/action", REFUSE)
         system.participant.does("b/compensation", REFUSE)
+
         await system.start(definition(HALT))
         saga = await system.once(lambda saga: saga.state == FAILED)
+
         system.verify(saga)
         assert saga.compensations_owed == 2
         assert sorted(undone(system)) == ["b", "c"]
+
         await settle(system, "retried")
         saga = await system.once(lambda saga: saga.state == COMPENSATED)
         system.verify(saga)

@@ -25,10 +25,12 @@ async def test_idle_saga_does_not_delay_shutdown(tmp_path: Path) -> None:
             await system.participant.stop()
             await client.start(saga, ScenarioInput(), saga_id="waits")
             await system.saga_once(client, "waits", lambda saga: saga.intents[0].attempt_count >= 2)
+
         began_s = time.monotonic()
         assert await system.coordinator.stop() == 0
         assert time.monotonic() - began_s < GRACE_S / 3
         assert system.coordinator.log_text().count("call not sent") == 1, "told once a minute, not for each attempt"
+
         await system.coordinator.start()
         await system.start_participant()
         async with SagaClient(system.coordinator.address) as client:

@@ -36,6 +36,7 @@ async def test_batched_starts_survive_coordinator_kill(tmp_path: Path) -> None:
         await eventually(lambda: len(system.journal.effects()) > COUNT // 2, what="some are at work", bound_s=30)
         await system.coordinator.kill()
         await system.coordinator.start()
+
         assert all(isinstance(end, Committed) for end in await asyncio.gather(*running))
         for number in range(COUNT):
             verify(await client.get(f"f14-{number}"), system.journal)

@@ -47,6 +47,7 @@ async def test_forward_only(timeline_ledger: str, tmp_path: Path) -> None:
             system.network.does(f"{name}/action", fate, Fate.PASS)
             waited_for.append(name)
             await system.start(definition(way), way)
+
         await eventually(lambda: all(system.journal.begun(name) for name in waited_for), what="all are in flight")
         await eventually(lambda: len(system.journal.effects()) == 8, what="what is carried out is carried out")
         await coordinator.kill()
@@ -54,5 +55,6 @@ async def test_forward_only(timeline_ledger: str, tmp_path: Path) -> None:
         for way in WAYS:
             saga = await system.wait_at_rest(way)
             assert saga.state == saga_pb2.Saga.STATE_COMMITTED, way
+
         assert not system.journal.effects("compensation")
         assert {len(system.journal.begun(name)) for name in waited_for} == {2}

@@ -47,6 +47,7 @@ async def test_during_an_action(tmp_path: Path, node_name: str) -> None:
     async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
         system.script(b=["hold", "ok"])
         saga = patient_steps("a", "b")
+
         async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="f14")
             await eventually(lambda: len(system.journal.effects()) == 2, what="b takes effect", bound_s=30)
@@ -54,6 +55,7 @@ async def test_during_an_action(tmp_path: Path, node_name: str) -> None:
         async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Committed)
             verify(await client.get("f14"), system.journal)
+
         assert [call.attempt for call in system.journal.begun("b")] == [1, 2]
 
 
@@ -64,6 +66,7 @@ async def test_between_reply_and_record(tmp_path: Path, node_name: str) -> None:
     async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
         system.script(b=["gated", "ok"])
         saga = patient_steps("a", "b")
+
         async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="f14")
             await eventually(lambda: len(system.journal.effects()) == 2, what="b takes effect", bound_s=30)
@@ -71,6 +74,7 @@ async def test_between_reply_and_record(tmp_path: Path, node_name: str) -> None:
                 system.open_gate()
                 await eventually(lambda: system.journal.ended("b"), what="b replies", bound_s=30)
                 await system.coordinator.kill()
+
         await _restart(system, node_name)
         async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Committed)
@@ -85,6 +89,7 @@ async def test_during_a_compensation(tmp_path: Path, node_name: str) -> None:
     async with saga_processes(tmp_path, AMENDS_NODE_NAME="first-host") as system:
         system.script(c=["reject"], undo_b=["hold", "ok"])
         saga = patient_steps("a", "b", "c")
+
         async with SagaClient(system.coordinator.address) as client:
             await client.start(saga, ScenarioInput(), saga_id="f14")
             await eventually(lambda: len(system.journal.effects("compensation")) == 1, what="b is undone", bound_s=30)
@@ -92,4 +97,5 @@ async def test_during_a_compensation(tmp_path: Path, node_name: str) -> None:
         async with SagaClient(system.coordinator.address) as client:
             assert isinstance(await client.handle(saga, "f14").wait(BOUND), Compensated)
             verify(await client.get("f14"), system.journal)
+
         assert [entry.step for entry in system.journal.effects("compensation")] == ["b", "a"]

@@ -44,6 +44,7 @@ async def test_no_healthy_saga_is_rolled_back(timeline_ledger: str, tmp_path: Pa
         killed_s = time.monotonic()
         await eventually(lambda: time.monotonic() > killed_s + TWICE_EVERY_BUDGET_S, what="budgets are over")
         await coordinator.start()
+
         for name in names:
             assert (await system.wait_at_rest(name)).state == saga_pb2.Saga.STATE_COMMITTED, name
             assert len(system.journal.begun(f"{name[0]}{name}")) == 2

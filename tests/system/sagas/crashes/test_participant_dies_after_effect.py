@@ -57,10 +57,12 @@ async def test_unknown_action_is_compensated_by_key(tmp_path: Path) -> None:
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["die", "unavailable"])
         saga = patient_steps("a", "b", retry=SHORT, by_key=True)
+
         handle = await client.start(saga, ScenarioInput(), saga_id="f01")
         await _died(system)
         await system.start_participant()
         assert isinstance(await handle.wait(timedelta(seconds=60)), Compensated)
+
         ended = await client.get("f01")
         verify(ended, system.journal)
         assert [entry.step for entry in system.journal.effects("compensation")] == ["b", "a"]
@@ -77,17 +79,21 @@ async def test_compensation_waits_out_an_outage(tmp_path: Path) -> None:
         sagas = SagaServiceStub(channel)
         system.script(b=["die", "ok"])
         saga = patient_steps("a", "b", retry=SHORT, by_key=True)
+
         handle = await client.start(saga, ScenarioInput(), saga_id="f01")
         await _died(system)
         await handle.abort("the participant is down")
         owed = await system.saga_once(client, "f01", lambda saga: saga.compensations_owed == 2)
+
         assert owed.state == saga_pb2.Saga.STATE_COMPENSATING
         assert not owed.attention_required
+
         stalled = ListSagasRequest(stalled_for=Duration(nanos=300_000_000), compensations_owed=True)
         async with asyncio.timeout(30):
             while not await _is_listed(sagas, stalled):
                 await pause()
         await system.start_participant()
+
         assert isinstance(await handle.wait(timedelta(seconds=60)), Compensated)
         verify(await client.get("f01"), system.journal)
         assert not await _is_listed(sagas, stalled)

@@ -37,6 +37,7 @@ async def test_sagas_commit_after_a_pause(tmp_path):
                     break
         else:
             pytest.fail("the actions took too long to start")
+
         ends = [await handle.wait(timedelta(seconds=60)) for handle in handles]
         assert [type(end) for end in ends] == [Committed] * SAGAS
         assert len(effects_of(system, handles, "a")) == SAGAS

@@ -81,9 +81,11 @@ async def test_sagas_resume_after_ledger_lock(tmp_path: Path) -> None:
                 stub = saga_service_pb2_grpc.SagaServiceStub(channel)
                 known = (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga
                 assert known.state == saga_pb2.Saga.STATE_RUNNING
+
                 again = pb.StartSagaRequest(saga_id="new", definition_name=known.definition_name, input=known.input)
                 refusal = await refused(stub.StartSaga(again, timeout=30))
                 assert (await stub.GetSaga(pb.GetSagaRequest(saga_id="s-0"))).saga.state == saga_pb2.Saga.STATE_RUNNING
+
         assert refusal.code == grpc.StatusCode.UNAVAILABLE
         assert refusal.reason == "LEDGER_UNAVAILABLE"
         assert refusal.retry_s > 0
@@ -113,12 +115,15 @@ async def test_signal_stops_processes_cleanly(tmp_path: Path, way: str) -> None:
         async with SagaClient(system.coordinator.address) as client:
             await start_many(client, 20)
             await eventually(lambda: len(system.journal.effects()) > 20, what="sagas are in their middle", bound_s=30)
+
         participant = system.participant
         assert participant is not None
+
         ends = (system.coordinator, participant)
         codes = await asyncio.gather(*(each.stop() if way == "SIGTERM" else each.interrupt() for each in ends))
         assert codes == [0, 0]
         assert "Traceback" not in participant.log_text()
+
         await system.coordinator.start()
         await system.start_participant()
         await all_end_well(system, 20)
@@ -138,6 +143,7 @@ async def test_client_disconnect_during_start(tmp_path: Path) -> None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(call.wait_for_connection(), chance.random() * 0.01)
             call.cancel()
+
         listed = [saga.saga_id async for saga in coordinator.client.list()]
         for saga_id in listed:
             assert isinstance(await coordinator.client.handle(steps("a"), saga_id).wait(BOUND), Committed)
@@ -150,6 +156,7 @@ async def test_repeated_kills(tmp_path: Path) -> None:
     seed = int(os.environ.get("AMENDS_TEST_SEED", "0")) or random.randrange(1, 1 << 30)
     print(f"replay with AMENDS_TEST_SEED={seed} AMENDS_TEST_KILLS={kills}")  # noqa: T201  # a failing random test says how to replay it
     chance = random.Random(seed)
+
     async with saga_processes(tmp_path) as system:
         system.script(a=["delay:50"], b=["unavailable", "delay:100"], refused=["reject"], undo_a=["delay:100"])
         async with SagaClient(system.coordinator.address, unavailable_timeout=BOUND) as client:
@@ -162,7 +169,9 @@ async def test_repeated_kills(tmp_path: Path) -> None:
                 else:
                     await system.coordinator.kill()
                     await system.coordinator.start()
+
             await starting
+
         await all_end_well(system)
         with closing(sqlite3.connect(tmp_path / "ledger.db")) as ledger:
             assert ledger.execute("PRAGMA integrity_check").fetchone() == ("ok",)

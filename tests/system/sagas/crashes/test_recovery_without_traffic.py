@@ -32,12 +32,14 @@ async def test_sagas_recover_without_traffic(tmp_path: Path) -> None:
         system.script(b=["hold", "ok"], late=["hold", "reject"])
         good = steps("a", "b", "c", attempt_timeout=timedelta(seconds=30))
         bad = steps("a", "late", attempt_timeout=timedelta(seconds=30), by_key=True)
+
         async with SagaClient(system.coordinator.address) as client:
             for number in range(COUNT):
                 await client.start(good if number % 2 else bad, ScenarioInput(), saga_id=f"f15-{number}")
             await eventually(
                 lambda: len(system.journal.effects()) == 2 * COUNT, what="every second step took effect", bound_s=60
             )
+
         await system.coordinator.kill()
         await system.coordinator.start()
         await eventually(lambda: ended() == COUNT, what="all sagas ended", bound_s=60)

@@ -52,6 +52,7 @@ async def test_registrations_are_visible_at_once_on_other_nodes(first, second):
         assert await instances() == ["i-1"]
         await first.withdraw("raw")
         assert await instances() == []
+
     for minutes in (1, 2, 1):
         definition = steps("a", timeout=minutes * MINUTE).definition()
         request = pb.RegisterSagaDefinitionRequest(definition=definition, make_default=True)
@@ -65,21 +66,25 @@ async def test_client_driven_saga_alternates_between_nodes(first, second):
     servicer = NamedSteps()
     server = ParticipantServer("steps", coordinator=first.address, port=0)
     server.add(servicer)
+
     await server.start()
     try:
         await server.announced()
         one = await RawClient(first.channel).open()
         other = RawClient(second.channel)
         other.driver = one.driver
+
         await other.execute("a")
         await asyncio.gather(one.execute("b"), other.execute("b"))
         await one.announce("c")
         await other.report("c", "id-c")
         await one.keep_alive()
         await other.abort()
+
         assert (await other.finished()).state == saga_pb2.Saga.STATE_COMPENSATED
     finally:
         await server.stop()
+
     assert servicer.log == ["do a", "do b", "undo id-c", "undo id-b", "undo id-a"]
 
 
@@ -116,6 +121,7 @@ async def test_node_frozen_inside_a_batch_is_fenced(first, postgres_ledger):
     thawed = threading.Event()
     frozen = SqlLedger(dialect, retry_timeout_s=60)
     await frozen.open("frozen", plans=plan_of, lease_s=LEASE_S)
+
     try:
         await frozen.put_definition(DEFINITION)
         await frozen.heartbeat(after(1))
@@ -125,11 +131,13 @@ async def test_node_frozen_inside_a_batch_is_fenced(first, postgres_ledger):
         fenced = "SELECT node_id FROM node WHERE fenced"
         await eventually(lambda: ask(postgres_ledger, fenced) == [("frozen",)], what="fencing")
         thawed.set()
+
         with pytest.raises(NodeFencedError):
             await batch
     finally:
         thawed.set()
         await frozen.close()
+
     assert ask(postgres_ledger, "SELECT id FROM saga") == []
 
 
@@ -148,6 +156,7 @@ async def test_node_is_adopted_after_a_database_outage(first, tmp_path, postgres
     victim = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_ledger, **settings)
     outage = asyncio.Event()
     definition = steps("a", "b", attempt_timeout=MINUTE)
+
     async with raw_steps({"a": [Reply(until=outage)], "b": [Reply(delay_s=60), Reply()]}) as participant:
         await first.announce("raw", participant.address)
         await victim.start()
@@ -156,6 +165,7 @@ async def test_node_is_adopted_after_a_database_outage(first, tmp_path, postgres
                 for saga_id in "xyz":
                     await client.start(definition, ScenarioInput(), saga_id=saga_id)
             postgres.kill()
+
             try:
                 outage.set()
                 end_s = time.monotonic() + LEASE_S + 1
@@ -163,12 +173,14 @@ async def test_node_is_adopted_after_a_database_outage(first, tmp_path, postgres
                 await eventually(lambda: time.monotonic() > end_s, what="the lease has passed")
             finally:
                 postgres.start()
+
             await until_health(first, "SERVING")
             await first.announce("raw", participant.address)
             await eventually(lambda: len(participant.calls("b/action")) == 3, what="the sagas continue")
             assert ask(postgres_ledger, "SELECT fenced FROM node") == [(False,), (False,)]
         finally:
             await victim.kill()
+
         for saga_id in "xyz":
             assert isinstance(await first.client.run(definition, ScenarioInput(), saga_id=saga_id), Committed)
         assert len(participant.calls("a/action")) == 3

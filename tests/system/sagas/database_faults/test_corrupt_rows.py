@@ -120,22 +120,28 @@ async def test_corrupt_row_parks_its_saga_until_repaired(ledger_url: str, tmp_pa
     """L1, L2, S12: the saga is not rolled back and blocks no other."""
     rows = Rows(ledger_url)
     settings: dict[str, object] = {"ledger_url": ledger_url, "lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2}
+
     async with raw_steps() as participant:
         async with in_process_coordinator(tmp_path, **settings) as coordinator:
             for kind in (*DAMAGES, "good"):
                 await coordinator.client.start(saga_of(kind), ScenarioInput(amount=1), saga_id=kind)
         before = {kind: rows.damage(damage, key_of(kind)) for kind, damage in DAMAGES.items()}
+
         async with in_process_coordinator(tmp_path, **settings) as coordinator:
             await coordinator.announce("raw", participant.address)
             assert isinstance(await coordinator.client.handle(saga_of("good"), "good").wait(BOUND), Committed)
+
             await all_have_dead_letters(coordinator)
             for kind in DAMAGES:
                 await check_saga_errors(coordinator, kind)
+
             listed = {saga.saga_id async for saga in coordinator.client.list()}
             assert listed == {"good", *(kind for kind in DAMAGES if kind in SHOWN_IN_LISTS)}
             await check_definition_error(coordinator)
+
             called = {call.metadata["amends-saga-id"] for call in participant.seen}
             assert called == {"good", "input"}, "what was announced is called; its input is read for what follows"
+
             for kind, damage in DAMAGES.items():
                 rows.put(damage, key_of(kind), before[kind])
             await all_end_once_retried(coordinator, participant)
@@ -231,11 +237,13 @@ async def test_corrupt_participant_rows_do_not_block_startup(ledger_url: str, tm
                 await coordinator.announce(name, raw.address)
         for name, damage in DAMAGED_PARTICIPANTS.items():
             rows.damage(damage, name)
+
         async with in_process_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
             request = registry_service_pb2.ListParticipantsRequest()
             at_first = (await coordinator.registry.ListParticipants(request)).participants
             for name in ("new", "whole", *DAMAGED_PARTICIPANTS):
                 await coordinator.announce(name, raw.address)
             listed = (await coordinator.registry.ListParticipants(request)).participants
+
     assert [each.name for each in at_first if each.instances] == ["text", "whole"]
     assert [each.name for each in listed if each.instances] == sorted(("new", "whole", *DAMAGED_PARTICIPANTS))

@@ -79,9 +79,12 @@ async def test_nothing_fails_or_stalls(tmp_path: Path, ledger_url: str, capsys: 
             starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n in range(COUNT))
             handles = await asyncio.gather(*starts)
             ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
+
         assert writes.count > 3
+
     assert {type(end) for end in ends} == {Committed}
     assert len(participant.seen) == 3 * COUNT
+
     said = "".join(capsys.readouterr())
     assert "locked" not in said
     assert "Traceback" not in said

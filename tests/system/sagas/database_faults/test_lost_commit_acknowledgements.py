@@ -59,11 +59,14 @@ async def test_every_saga_commits(tmp_path: Path, ledger_url: str, monkeypatch: 
         monkeypatch.setattr(kind, "commit", commit)
         saga = steps("a", "b", "c", attempt_timeout=BOUND)
         starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{number}") for number in range(COUNT))
+
         handles = await asyncio.gather(*starts)
         ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
         monkeypatch.undo()
+
     assert {type(end) for end in ends} == {Committed}
     assert lossy.lost >= 4
+
     calls = Counter((seen.metadata["amends-saga-id"], seen.side) for seen in participant.seen)
     assert set(calls.values()) == {1}
     assert len(calls) == 3 * COUNT

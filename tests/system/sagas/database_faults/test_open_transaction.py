@@ -44,20 +44,26 @@ async def test_row_lock_blocks_only_its_saga(tmp_path: Path, postgres_ledger: st
     ):
         await coordinator.announce("raw", participant.address)
         saga = steps("a", "b", "c", attempt_timeout=BOUND)
+
         locked = await coordinator.client.start(saga, ScenarioInput(), saga_id="locked")
         await eventually(lambda: participant.has_seen(1), what="its first call is under way")
         with psycopg.connect(postgres_ledger) as operator:
             operator.execute(LOCKS[row])
             row_locked.set()
             starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n in range(COUNT))
+
             handles = await asyncio.gather(*starts)
             ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
+
             assert {type(end) for end in ends} == {Committed}
             assert (await locked.get()).state == saga_pb2.Saga.STATE_RUNNING
+
             if row == "saga":
                 refusal = await refused(coordinator.sagas.AbortSaga(pb.AbortSagaRequest(saga_id="locked"), timeout=30))
                 assert refusal.code is grpc.StatusCode.UNAVAILABLE
                 assert refusal.retry_s > 0
+
             operator.rollback()
+
         assert isinstance(await locked.wait(BOUND), Committed)
         assert len([seen for seen in participant.seen if seen.metadata["amends-saga-id"] == "locked"]) == 3

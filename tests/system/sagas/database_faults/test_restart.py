@@ -53,6 +53,7 @@ async def test_sagas_resume_after_database_restart(
         await coordinator.announce("raw", participant.address)
         saga = steps("a", "b", "c")
         starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n in range(COUNT))
+
         handles = await asyncio.gather(*starts)
         known = await handles[0].get()
         await eventually(lambda: len(participant.calls("b/action")) >= COUNT // 2, what="sagas are in their middle")
@@ -64,9 +65,11 @@ async def test_sagas_resume_after_database_restart(
             assert refusal.retry_s > 0
         finally:
             postgres.start()
+
         while not await serves(coordinator):
             await pause()
         ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
+
         assert {type(end) for end in ends} == {Committed}
         keys = {seen.metadata["idempotency-key"] for seen in participant.seen}
         assert len(keys) == 3 * COUNT

@@ -137,6 +137,7 @@ async def test_rerun_asks_an_operator_about_an_effect_of_the_backup(tmp_path, da
 
     async with node(tmp_path, steps, ledger_url=url) as live:
         assert isinstance(await buy(live.client, mark), Committed)
+
     restore()
     async with node(tmp_path, steps, ledger_url=url, start_held=True) as held:
         operator = OperatorServiceStub(held.channel)
@@ -145,10 +146,12 @@ async def test_rerun_asks_an_operator_about_an_effect_of_the_backup(tmp_path, da
             await buy(held.client, fail)
         with pytest.raises(DriverReplacedError, match="operator must decide"):
             await buy(held.client, fail)
+
         (letter,) = (await held.client.get("s")).dead_letters
         resolution = {"resolution": saga_pb2.RESOLUTION_HAPPENED, "response": packed(report), "reason": "checked"}
         await operator.ResolveDeadLetter(ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, **resolution))
         assert isinstance(await buy(held.client, fail), Committed)
+
     assert steps.log == ["do reserve", "do pay", "do pay"]
 
 
@@ -161,6 +164,7 @@ async def test_unreplicated_signal_is_neither_acknowledged_nor_acted_on(tmp_path
     saga.wait_for("approval", DoResponse)
     saga.pivot("pay", Do(name="pay"))
     signal = pb.SignalSagaRequest(saga_id="s", step="approval", payload=packed(yes))
+
     with replicated_servers(find_package() or pytest.skip(NOT_TESTED)) as (primary, standby):
         upgrade(url := f"postgresql://postgres@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/postgres")
         async with node(tmp_path, steps, ledger_url=url) as running:
@@ -179,8 +183,10 @@ async def test_unreplicated_signal_is_neither_acknowledged_nor_acted_on(tmp_path
                 running.sagas.ListSagas(pb.ListSagasRequest()),
             ]
             errors = await asyncio.gather(*requests, return_exceptions=True)
+
             assert [isinstance(each, grpc.RpcError) and each.code() for each in errors] == [UNAVAILABLE] * 4
             assert steps.log == []
+
             primary.kill()
             standby.start()
             standby.promote()
@@ -188,5 +194,7 @@ async def test_unreplicated_signal_is_neither_acknowledged_nor_acted_on(tmp_path
                 while await (retry := running.sagas.SignalSaga(signal)).code() is UNAVAILABLE:
                     await pause()
             await retry
+
             assert isinstance(await handle.wait(BOUND), Committed)
+
     assert steps.log == ["do pay"]

@@ -201,6 +201,7 @@ async def test_new_descriptors_change_no_running_saga(
     """New descriptors affect only later definitions that carry no types."""
     described = scenario_files()
     change(next(each for each in described.file if each.name == DESCRIPTOR.name))
+
     async with on_stage(tmp_path) as (process, steps):
         steps.plan = {"forward/b/action": HELD, "backward/b/action": HELD}
         first = await begin(process, steps, forward="b/action", backward="b/action")
@@ -216,6 +217,7 @@ async def test_new_descriptors_change_no_running_saga(
             assert built_by(steps, "forward") | built_by(steps, "backward") == {"ABC"}
             assert isinstance(await client.run(FIRST, ScenarioInput(amount=7), saga_id="again"), Committed)
             assert (await client.get("again")).definition_version == first
+
         assert await faults_without_types(process, first) == faults
 
 

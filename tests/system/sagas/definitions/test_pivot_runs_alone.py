@@ -56,6 +56,7 @@ async def test_registration_refuses_step_parallel_to_pivot(
         refusal = await refused(system.coordinator.sagas.RegisterSagaDefinition(request))
         assert refusal.code is grpc.StatusCode.INVALID_ARGUMENT
         assert any(path.endswith(".after") for path in refusal.paths)
+
         request = RegisterSagaDefinitionRequest(definition=definition().definition())
         await system.coordinator.sagas.RegisterSagaDefinition(request)
 

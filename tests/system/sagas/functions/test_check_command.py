@@ -153,7 +153,9 @@ async def test_compatible_edits_pass_and_the_older_function_must_stay(check, led
         '"parent"': '"new_parent"',
         "days=1": "days=2",
     }
+
     result = await check(edits, "--against", ledger, "--strict")
+
     assert result.returncode == 0, result.stdout
     assert "cannot read a function" in result.stdout
     assert "Keep the older function renew. Unfinished sagas that need it: 4." in result.stdout
@@ -201,7 +203,9 @@ async def test_a_removed_function_and_compensation_are_reported(check, ledger):
         "@reserve.compensate": "",
         PLAN: 'saga.sleep("nap", bill.card)',
     }
+
     report = json.loads((await check(edits, "--against", ledger, "--json")).stdout)
+
     assert {(finding["definition_name"], finding["step"], finding["saga_count"]) for finding in report["findings"]} == {
         ("parent", "child/amends_run", 1),
         ("renew", "amends_run", 3),

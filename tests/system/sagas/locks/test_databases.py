@@ -95,10 +95,12 @@ async def test_a_waiter_blocks_its_other_queues_until_it_leaves(client, operator
     third = await client.start(quick, Job("third", ["b"]))
     await wait_for_a_pass(client)
     assert began == ["holder"]
+
     if way == "abort":
         await waiter.abort("test")
     else:
         await operator.TerminateSaga(pb.TerminateSagaRequest(saga_id=waiter.saga_id, reason="test"))
+
     assert isinstance(await waiter.wait(), Compensated)
     assert isinstance(await third.wait(), Committed)
     assert began == ["holder", "third"]
@@ -158,6 +160,7 @@ async def test_races_between_nodes(postgres_database, room_count):
     ):
         await asyncio.gather(*(call_repeatedly(caller, (first, second)) for caller in range(12)))
         await eventually(lambda: count_lock_rows(postgres_database) == 0, what="the queues are empty")
+
     assert clashes == []
     assert occupants == {}
     assert reasons.keys() >= {"COMMITTED", "LOCK_TIMED_OUT"}
@@ -169,13 +172,16 @@ async def test_a_waiter_whose_row_is_locked_keeps_its_place(postgres_database):
         holder = await start_holder(client, "a")
         handles = [await client.start(quick, Job(name, ["a"]), saga_id=name) for name in ("first", "second")]
         await wait_for_a_pass(client)
+
         with psycopg.connect(postgres_database) as connection:
             connection.execute("SELECT FROM amends_ledger.saga WHERE id = 'first' FOR UPDATE")
             await holder.signal("go", Go())
             await holder.wait()
             await wait_for_a_pass(client)
             assert began == ["holder"]
+
         assert isinstance(await handles[1].wait(), Committed)
+
     assert began == ["holder", "first", "second"]
 
 
@@ -183,6 +189,7 @@ async def test_a_node_that_freezes_in_a_pass_delays_only_sagas_with_locks(postgr
     """A session that keeps the turn stands for that node. A free lock is not refused meanwhile."""
     plain = Saga("plain", input=Job)
     plain.pivot("finish", finish(plain.input))
+
     async with amends.embedded(postgres_database, services=[desk]) as client:
         with psycopg.connect(postgres_database) as connection:
             connection.execute("SELECT pg_advisory_xact_lock('amends_ledger.amends_lock'::regclass::oid::int, -1)")
@@ -191,6 +198,7 @@ async def test_a_node_that_freezes_in_a_pass_delays_only_sagas_with_locks(postgr
                 assert isinstance(await client.run(plain, Job("plain", [])), Committed)
             assert (await client.get(waiter.saga_id)).waits_for == "its locks"
             assert began == []
+
         assert isinstance(await waiter.wait(), Committed)
 
 
@@ -203,10 +211,12 @@ async def test_a_restored_queue_goes_before_new_sagas(tmp_path):
             closing(sqlite3.connect(tmp_path / "copy.db")) as copy,
         ):
             live.backup(copy)
+
     restored = amends.embedded(f"sqlite:///{tmp_path}/copy.db", services=[desk], settings={"start_held": True})
     async with restored as client, grpc.aio.insecure_channel(client.target) as channel:
         newer = await client.start(quick, Job("newer", ["a"]))
         await OperatorServiceStub(channel).ReleaseHold(pb.ReleaseHoldRequest(scope="SCOPE_EVERYTHING", reason="test"))
         await client.signal("holder", "go", Go())
         assert isinstance(await newer.wait(), Committed)
+
     assert began[-2:] == ["waiter", "newer"]

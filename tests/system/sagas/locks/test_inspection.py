@@ -116,6 +116,7 @@ async def test_invalid_filters_are_refused(client):
             with pytest.raises(grpc.aio.AioRpcError, match=field) as raised:
                 await list_sagas(request)
             assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
     for text in ("", "=a", "account="):
         assert "expected NAME=VALUE or NAME" in await cli(client, "saga", "list", "--lock", text, exit_code=2)
 
@@ -126,15 +127,18 @@ async def test_get_and_list_show_each_lock_and_its_holder(client):
     third = await start_waiter(client, "third", "b")
     await client.run(refusing, Job("refused", [ODD]), saga_id="refused")
     second = await cli(client, "saga", "get", "second")
+
     assert r"lock: account= [red]a=b\x1b[2J  held by saga holder" in second
     assert "lock: account=b  free\n" in second
     assert "account=b  free, but saga second gets it first" in await cli(client, "saga", "get", "third")
     assert "never taken" in await cli(client, "saga", "get", "refused")
+
     listed = await cli(client, "saga", "list", "--lock", f"account={ODD}")
     _, first_row, second_row = listed.splitlines()
     assert first_row.startswith("holder")
     assert second_row.endswith(r"waits for the lock account ' [red]a=b\x1b[2J', which saga holder has")
     assert "\x1b" not in second + listed
+
     await holder.signal("go", Go())
     await third.wait()
     assert "lock: account=b  released" in await cli(client, "saga", "get", "third")
@@ -151,6 +155,7 @@ async def test_watch_follows_a_lock_from_holder_to_holder(client, capsys, monkey
             view.show_saga(saga)
             if saga.locks[0].holder_saga_id in ("holder", "second"):
                 await client.signal(saga.locks[0].holder_saga_id, "go", Go())
+
     events = re.findall(r"which saga \w+ has|got its locks|COMMITTED", capsys.readouterr().out)
     assert events == ["which saga holder has", "which saga second has", "got its locks", "COMMITTED"]
 
@@ -159,10 +164,12 @@ async def test_a_dead_letter_counts_its_waiters_and_a_waiter_names_it(client, ca
     assert isinstance(await client.run(quick, Job("stuck", ["secret"], fails=True), saga_id="s"), CompensationFailed)
     first = await start_waiter(client, "first", "secret")
     assert "1 saga waits for its locks" in await cli(client, "deadletter", "list")
+
     await start_waiter(client, "second", "secret")
     assert "2 sagas wait for its locks" in await cli(client, "saga", "get", "s")
     with pytest.raises(WaitTimeoutError, match="it waits for the lock account 'secret', which saga s has"):
         await first.wait(timedelta(milliseconds=10))
+
     caplog.clear()
     with caplog.at_level(logging.WARNING, "amends.client"):
         await Notices(client.get).check("first")
@@ -257,9 +264,11 @@ async def test_check_warns_while_a_version_with_other_locks_may_run(client, tmp_
     await cli(client, "definition", "apply", str(old))
     assert "warning: locks" not in await check(old)
     assert f"this one {change}" in await check(new)
+
     await cli(client, "saga", "start", "edited", "--id", "old", "--input", '{"account": "a"}')
     await cli(client, "definition", "apply", str(new))
     assert f"this one {change}" in await check(new)
+
     await client.abort("old", "test")
     await client.handle("edited", "old").wait()
     assert "warning: locks" not in await check(new)

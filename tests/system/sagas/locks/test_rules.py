@@ -86,6 +86,7 @@ async def test_a_waiter_names_the_lock_and_its_holder(client, rehearsal):
     await client.start(quick, Job("second", ["b", "a"]), saga_id="second")
     await client.start(quick, Job("third", ["b"]), saga_id="third")
     holder, second, third = [await client.get(saga_id) for saga_id in ("holder", "second", "third")]
+
     assert list(holder.locks) == [saga_pb2.SagaLock(name="account", value="a", holder_saga_id="holder")]
     assert holder.lock_time == holder.create_time
     assert holder.waits_for == ""
@@ -178,11 +179,13 @@ async def test_a_child_locks_a_response(client, rehearsal):
     parent = Saga("parent", input=Job)
     found = parent.read_only("find", work(parent.input))
     parent.step("locked", quick(found.response), compensation=finish(parent.input))
+
     holder = await start_holder(client, "a")
     aborted, family = [await client.start(parent, Job(name, ["a"])) for name in ("aborted", "family")]
     await asyncio.sleep(60)
     await aborted.abort("test")
     assert isinstance(await aborted.wait(), Compensated)
+
     await holder.signal("go", Go())
     assert isinstance(await family.wait(), Committed)
     assert sorted(began) == ["aborted", "family", "family", "holder"]

@@ -40,10 +40,12 @@ async def test_detect_investigate_resolve(tmp_path: Path) -> None:
         listed = await run(operator, "deadletter", "list")
         assert "1 of StepService/Do, FAILED_PRECONDITION  REFUSED" in listed
         assert letter in listed
+
         tree = await run(operator, "saga", "get", "s")
         assert "attention required: 1 open dead letter" in tree
         assert "dead letter open  REFUSED  b action  " in tree
         assert letter in tree
+
         done = await run(
             operator,
             "deadletter",
@@ -56,6 +58,7 @@ async def test_detect_investigate_resolve(tmp_path: Path) -> None:
             '{"effectId": "x"}',
         )
         assert "saga s is RUNNING" in done
+
         await operator.wait_for_state("COMMITTED")
         (entry,) = await operator.audit()
         assert f"resolved by {entry.claimed_actor}: happened" in await run(operator, "saga", "get", "s")

@@ -39,10 +39,13 @@ async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:
         steps.plan["b/action"] = [Reply()]
         answered = await operator.retry(letter)
         assert not answered.attention_required
+
         ended = await operator.wait_for_state("COMMITTED")
         assert [each.HasField("close_time") for each in ended.dead_letters] == [True]
+
         keys = {seen.metadata["idempotency-key"] for seen in steps.calls("b/action")}
         assert keys == {f"{operator.saga_id}/b/action"}
+
         (entry,) = await operator.audit()
         assert entry.verb == "RetryDeadLetter"
         assert entry.claimed_actor == "ada"
@@ -61,16 +64,21 @@ async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow
         assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
         assert refusal.reason == "RESPONSE_REQUIRED"
         assert refusal.paths == ("response",)
+
         wrong = resolution(letter, "HAPPENED", FindResponse())
         assert (await refused(operator.stub.ResolveDeadLetter(wrong))).paths == ("response",)
+
         contradiction = resolution(letter, "DID_NOT_HAPPEN", DoResponse(effect_id="e-1"))
         assert (await refused(operator.stub.ResolveDeadLetter(contradiction))).paths == ("response",)
+
         await operator.resolve(letter, "HAPPENED", DoResponse(effect_id="by hand"))
         ended = await operator.wait_for_state("COMMITTED")
         row = intent_of(ended, "b")
+
         assert row.state == saga_pb2.Intent.STATE_RESOLVED
         assert row.resolution == saga_pb2.RESOLUTION_HAPPENED
         assert row.resolved_by == "ada"
+
         output = ScenarioOutput()
         assert ended.output.Unpack(output)
         assert output.effect_id == "by hand"
@@ -94,6 +102,7 @@ async def test_a_compensation_that_did_not_happen_is_still_owed(on_each_database
         assert failed.compensations_owed == 1
         assert await operator.resolve_error(letter, "DID_NOT_HAPPEN") == (REFUSED, "RESOLUTION_REFUSED")
         assert (await operator.saga()).attention_required
+
         await operator.resolve(letter, "UNDONE_BY_HAND")
         ended = await operator.wait_for_state("COMPENSATED")
         assert ended.compensations_owed == 0
@@ -138,17 +147,20 @@ async def test_retries_after_terminate_keep_compensation_order(on_each_database:
     async with begun(on_each_database(), saga_of("CCC"), plan) as (operator, steps):
         await operator.once(lambda saga: len(saga.intents) == 3)
         assert state_of(await operator.terminate()) == "COMPENSATION_FAILED"
+
         failed = await operator.wait_for_state("COMPENSATION_FAILED")
         opened = {letter.step: letter.dead_letter_id for letter in failed.dead_letters}
         assert set(opened) == {"a", "b", "c"}
         assert {letter.reason for letter in failed.dead_letters} == {saga_pb2.DeadLetter.REASON_TERMINATED}
         assert await operator.retry_error(opened["a"]) == (REFUSED, "RETRY_OUT_OF_ORDER")
         assert await operator.retry_error(opened["c"]) == (REFUSED, "NOTHING_TO_REPEAT")
+
         await operator.resolve(opened["c"], "DID_NOT_HAPPEN")
         await operator.retry(opened["b"])
         await operator.once(lambda saga: intent_of(saga, "b", "compensation").state == saga_pb2.Intent.STATE_SUCCEEDED)
         await operator.retry(opened["a"])
         await operator.wait_for_state("COMPENSATED")
+
         assert [seen.side for seen in steps.seen if seen.side.endswith("/compensation")] == [
             "b/compensation",
             "a/compensation",
@@ -164,6 +176,7 @@ async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> N
         assert refusal.reason == "PAST_POINT_OF_NO_RETURN"
         assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "RESOLUTION_REFUSED")
         assert not steps.calls("a/compensation")
+
         await operator.resolve(letter, "DID_NOT_HAPPEN")
         ended = await operator.wait_for_state("COMPENSATED")
         assert ended.failure.reason == "RESOLVED_DID_NOT_HAPPEN"
@@ -177,6 +190,7 @@ async def test_abort_is_idempotent(on_each_database: Borrow) -> None:
         await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         answers = [await operator.abort(), await operator.abort()]
         assert all(each.abort_requested for each in answers)
+
         ended = await operator.wait_for_state("COMPENSATED")
         assert ended.failure.reason == "ABORTED"
         assert ended.failure.message == "the customer left"
@@ -224,6 +238,7 @@ async def test_lookup_overrides_operator_resolution(
             assert refusal.reason == reason
         else:
             await operator.resolve(letter, found, response)
+
         await operator.wait_for_state(end)
         assert len(steps.calls("b/lookup")) == before + 1
         assert not steps.calls("b/compensation")
@@ -270,8 +285,10 @@ async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
         assert group.method == one.method
         assert group.reason == one.reason
         assert group.dead_letter_count == 1
+
         other = pb.ListDeadLettersRequest(reasons=[saga_pb2.DeadLetter.REASON_TIMED_OUT])
         assert not (await operator.stub.ListDeadLetters(other)).dead_letters
+
         nodes = (await operator.stub.ListNodes(pb.ListNodesRequest())).nodes
         assert [node.fenced for node in nodes] == [False]
 

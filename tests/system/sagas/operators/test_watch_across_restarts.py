@@ -60,6 +60,7 @@ async def test_watch_delivers_each_change_once_across_a_kill(tmp_path: Path) -> 
     ):
         system.script(b=["hold", "ok"])
         saga = steps("a", "b", "c", attempt_timeout=timedelta(seconds=30))
+
         await client.start(saga, ScenarioInput(), saga_id="w")
         watcher = Watcher(client, "w")
         await eventually(lambda: len(system.journal.effects()) == 2, what="b takes effect", bound_s=30)
@@ -69,6 +70,7 @@ async def test_watch_delivers_each_change_once_across_a_kill(tmp_path: Path) -> 
         await system.coordinator.start()
         sagas = await watcher.all()
         assert len(sagas) > before
+
         check(sagas)
         assert sagas[-1] == await client.get("w")
 
@@ -81,6 +83,7 @@ async def test_watchers_reconnect_after_graceful_stop(tmp_path: Path) -> None:
             await client.start(steps("a", "b"), ScenarioInput(), saga_id="w")
             watcher = Watcher(client, "w")
             await eventually(lambda: bool(watcher.sagas), what="the first update arrives")
+
         async with (
             raw_steps() as participant,
             in_process_coordinator(tmp_path, port=int(first.address.rpartition(":")[2])) as second,

@@ -101,10 +101,13 @@ async def test_pipe_gets_one_line_per_change(tmp_path: Path) -> None:
                     stderr=asyncio.subprocess.PIPE,
                 )
             )
+
             assert process.stdout is not None
             line = await asyncio.wait_for(process.stdout.readline(), BOUND_S)
+
         async with coordinator(tmp_path, participant, port_of(first)):
             rest, said = await asyncio.wait_for(process.communicate(), BOUND_S)
+
     told = [each.split("  ")[1:4] for each in (line + rest).decode().splitlines()]
     assert told[0][0] == "w"
     assert [each for each in told if each[0] == "a"] == [["a", "action", "SUCCEEDED"]]
@@ -126,6 +129,7 @@ async def test_terminal_is_redrawn_live(tmp_path: Path) -> None:
             tree, watching = await stack.enter_async_context(on_a_terminal("w-1", *address))
             await eventually(lambda: "█████░░░░░ 1/2" in table.seen, what="the saga with its bar", bound_s=BOUND_S)
             await eventually(lambda: "b  action  PENDING" in tree.seen, what="the tree", bound_s=BOUND_S)
+
         await eventually(lambda: "reconnecting" in tree.seen, what="the outage of the tree", bound_s=BOUND_S)
         await eventually(lambda: "reconnecting" in table.seen, what="the outage of the list", bound_s=BOUND_S)
         async with coordinator(tmp_path, participant, port_of(first)):
@@ -134,4 +138,5 @@ async def test_terminal_is_redrawn_live(tmp_path: Path) -> None:
             await eventually(lambda: table.seen.count("no sagas") > 1, what="nothing runs any more", bound_s=BOUND_S)
             listing.send_signal(signal.SIGINT)
             assert await asyncio.wait_for(listing.wait(), BOUND_S) == 0
+
         assert "Traceback" not in tree.seen + table.seen

@@ -47,16 +47,20 @@ async def test_saga_commits_when_participant_starts_late(tmp_path: Path, *, anno
     """L1: unsent calls use no retry budget."""
     port = free_port()
     saga = patient_steps("a", "b", timeout=timedelta(minutes=5))
+
     async with in_process_coordinator(tmp_path) as coordinator:
         if announced:
             await coordinator.announce("raw", f"127.0.0.1:{port}")
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
         waiting = await once(coordinator, lambda saga: saga.intents[0].attempt_count > 3)
+
         assert waiting.state == saga_pb2.Saga.STATE_RUNNING
         assert not waiting.dead_letters
+
         outcomes = {attempt.outcome for attempt in waiting.intents[0].attempts if attempt.HasField("end_time")}
         assert outcomes == {saga_pb2.OUTCOME_NOT_SENT}
         assert waiting.intents[0].last_error
+
         async with raw_steps(port=port) as participant:
             await coordinator.announce("raw", participant.address)
             assert isinstance(await handle.wait(BOUND), Committed)
@@ -68,6 +72,7 @@ async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> N
     async with raw_steps() as participant, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         await coordinator.announce("gone", f"127.0.0.1:{free_port()}")
+
         for timeout_s in GROWING_TIMEOUTS_S:
             saga = Saga("partly", input=ScenarioInput, timeout=timedelta(seconds=timeout_s))
             saga.step("a", Do(name="a"), participant="raw").compensated_by(Undo(name="a"))
@@ -77,6 +82,7 @@ async def test_saga_times_out_when_participant_never_starts(tmp_path: Path) -> N
             found = await handle.get()
             if any(each.step == "b" for each in found.intents):
                 break
+
     assert isinstance(end, Compensated)
     assert not end.unproven
     assert found.failure.reason == "TIMED_OUT"
@@ -96,10 +102,12 @@ async def test_a_moved_participant_is_found_at_its_new_address(tmp_path: Path) -
             await coordinator.announce("raw", before.address, instance_id="before")
             handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
             await eventually(lambda: len(before.calls("b/action")) > 0, what="b is called at the old address")
+
         sealed = Reply(code=NO.code, trailers=(("amends-sealed", "1"),))
         async with raw_steps({"b": [sealed]}) as after:
             await coordinator.announce("raw", after.address, instance_id="after")
             assert isinstance(await handle.wait(BOUND), Compensated)
+
     assert [seen.side for seen in after.seen] == ["b/action", "a/compensation"]
     assert not before.calls("a/compensation")
 
@@ -116,9 +124,11 @@ async def test_one_of_three_instances_works(tmp_path: Path) -> None:
         await coordinator.announce("raw", participant.address, instance_id="works")
         start = coordinator.client.start
         saga = patient_steps("a", "b")
+
         handles = await asyncio.gather(*(start(saga, ScenarioInput()) for _ in range(10)))
         ends = await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
         assert all(isinstance(end, Committed) for end in ends)
+
         counts = {intent.attempt_count for handle in handles for intent in (await handle.get()).intents}
         assert counts == {1}, "none was sent where nobody answers"
 

@@ -45,6 +45,7 @@ async def test_unreachable_participant_does_not_block_startup(tmp_path: Path) ->
             await pause()
         handle = await coordinator.client.start(charging("paid", "good"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
+
     await company.process.stop()
     async with in_process_coordinator(tmp_path, participants_file=declare(tmp_path, CLOSED_ADDRESS)) as coordinator:
         assert await targets(coordinator) == {"acme": CLOSED_ADDRESS}

@@ -71,11 +71,13 @@ async def test_all_calls_of_a_step_go_to_the_participant_that_the_input_names(tm
             await coordinator.announce("two", two.address)
             await coordinator.client.start(saga, ScenarioInput(note="one"), saga_id="s")
             await eventually(lambda: len(one.calls("a/lookup")) > 0, what="the action is looked up")
+
         one.plan = {}
         async with in_process_coordinator(tmp_path) as coordinator:
             handle = coordinator.client.handle(saga, "s")
             assert isinstance(await handle.wait(BOUND), Compensated)
             found = await handle.get()
+
     assert {seen.side for seen in one.seen} == {"a/action", "a/lookup", "a/compensation"}
     assert [seen.metadata["amends-action-target"] for seen in one.calls("a/compensation")] == ["same"]
     assert {seen.side for seen in two.seen} == {"b/action"}
@@ -102,11 +104,14 @@ async def test_saga_waits_for_unknown_participant(tmp_path: Path) -> None:
         await coordinator.announce("two", two.address)
         handle = await coordinator.client.start(saga, ScenarioInput(note="three"), saga_id="s")
         waiting = await saga_once_not_sent(coordinator, "s")
+
         assert waiting.state == saga_pb2.Saga.STATE_RUNNING
         assert waiting.intents[0].last_error.startswith("participant three doesn't serve scenario.v1.StepService")
         assert not two.seen
+
         await coordinator.announce("three", three.address)
         assert isinstance(await handle.wait(BOUND), Committed)
+
     assert [seen.side for seen in three.seen] == ["a/action"]
     assert [seen.side for seen in two.seen] == ["b/action"]
 
@@ -117,8 +122,10 @@ async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
     async with raw_steps() as one, raw_steps() as two, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("one", one.address)
         await coordinator.announce("two", two.address)
+
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
         waiting = await saga_once_not_sent(coordinator, "s")
+
         assert waiting.intents[0].last_error == (
             "2 participants serve scenario.v1.StepService: one, two; name one in the step (`participant`, or"
             " `participant_input`). If a static participant's proto only imports this service, run"
@@ -130,9 +137,11 @@ async def test_ambiguous_participant_blocks_the_call(tmp_path: Path) -> None:
             await (await coordinator.client.start(choosing(), ScenarioInput(note="one"))).wait(), Committed
         )
         assert not [seen for seen in (*one.seen, *two.seen) if seen.metadata["amends-saga-id"] == "s"]
+
         await coordinator.withdraw("one")
         assert isinstance(await handle.wait(BOUND), Committed)
         found = await handle.get()
+
     assert [seen.side for seen in two.seen if seen.metadata["amends-saga-id"] == "s"] == ["a/action", "b/action"]
     assert {row.participant for row in found.intents} == {"two"}
 
@@ -146,13 +155,16 @@ async def test_retry_and_compensation_stay_with_original_participant(tmp_path: P
                 await coordinator.announce("one", before.address, instance_id="before")
                 await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
                 await eventually(lambda: len(before.calls("b/action")) > 0, what="b is called")
+
             await coordinator.withdraw("one", "before")
             await coordinator.announce("two", other.address)
+
         async with in_process_coordinator(tmp_path) as coordinator, raw_steps({"b": [SEALED]}) as back:
             waiting = await saga_once_not_sent(coordinator, "s")
             assert waiting.intents[-1].participant == "one"
             await coordinator.announce("one", back.address, instance_id="back")
             assert isinstance(await coordinator.client.handle(saga, "s").wait(BOUND), Compensated)
+
     assert not other.seen
     assert [seen.side for seen in back.seen] == ["b/action", "a/compensation"]
     assert back.seen[1].metadata["amends-action-target"] == "other"  # a new instance may have gained a barrier
@@ -165,10 +177,12 @@ async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
             await coordinator.announce("raw", before.address, instance_id="before")
             handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
             await eventually(lambda: len(before.calls("a/compensation")) > 0, what="the undo is called")
+
         await coordinator.withdraw("raw", "before")
         async with raw_steps() as after:
             await coordinator.announce("raw", after.address, instance_id="after", services=[OTHER, SERVICE])
             assert isinstance(await handle.wait(BOUND), Compensated)
+
     assert [seen.side for seen in after.seen] == ["a/compensation"]
     assert after.seen[0].metadata["idempotency-key"] == before.calls("a/compensation")[0].metadata["idempotency-key"]
 
@@ -177,6 +191,7 @@ async def test_compensation_waits_until_participant_serves_method_again(tmp_path
     """L1."""
     saga = patient_steps("a", "b")
     plan = {"b": [NO], "undo_a": [LOST]}
+
     async with in_process_coordinator(tmp_path) as coordinator, raw_steps(plan) as raw, raw_steps() as other:
         await coordinator.announce("raw", raw.address)
         handle = await coordinator.client.start(saga, ScenarioInput(), saga_id="s")
@@ -186,8 +201,10 @@ async def test_compensation_waits_until_participant_serves_method_again(tmp_path
         while "doesn't serve" not in (await coordinator.client.get("s")).intents[-1].last_error:
             await pause()
         assert not other.seen
+
         lost = len(raw.calls("a/compensation"))
         raw.plan = {}
         await coordinator.announce("raw", raw.address, services=[OTHER, SERVICE])
         assert isinstance(await handle.wait(BOUND), Compensated)
+
     assert len(raw.calls("a/compensation")) == lost + 1

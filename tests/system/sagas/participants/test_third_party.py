@@ -55,13 +55,16 @@ async def test_registration_by_descriptor_file(tmp_path: Path) -> None:
         with pytest.raises(grpc.aio.AioRpcError, match=r"has no server reflection.*--descriptors FILE") as refused:
             await register_acme(coordinator, company.process.address)
         assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+
         request = pb.RegisterParticipantRequest(
             name="acme",
             connection=pb.StaticConnection(target=company.process.address),
             descriptors=files_of(charges_pb2.DESCRIPTOR),
         )
+
         await coordinator.registry.RegisterParticipant(request)
         handle = await coordinator.client.start(charging("paid", "good"), ScenarioInput(), saga_id="s")
+
         assert isinstance(await handle.wait(BOUND), Committed)
         assert company.charge("s", "charge1") is not None
 
@@ -74,14 +77,17 @@ async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
         lost = charging("lost", "lost-answer", timeout=timedelta(milliseconds=400), retry=PATIENT)
         handle = await coordinator.client.start(lost, ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Committed)
+
         saga = await handle.get()
         charge = company.charge("s", "charge1")
+
     action, lookup = saga.intents
     *silent, repeated = (attempt.status_code for attempt in action.attempts)
     assert set(silent) == {"DEADLINE_EXCEEDED"}
     assert repeated == "ALREADY_EXISTS"
     assert lookup.direction == saga_pb2.DIRECTION_LOOKUP
     assert lookup.state == saga_pb2.Intent.STATE_SUCCEEDED
+
     answered = Charge()
     assert action.response.Unpack(answered)
     assert answered == charge
@@ -95,9 +101,11 @@ async def test_compensation_that_finds_nothing_is_unproven(tmp_path: Path) -> No
         await register_acme(coordinator, company.process.address)
         handle = await coordinator.client.start(charging("down", "good", "down"), ScenarioInput(), saga_id="s")
         assert isinstance(await handle.wait(BOUND), Compensated)
+
         saga = await handle.get()
         first = company.charge("s", "charge1")
         second = company.charge("s", "charge2")
+
     undo = next(
         each for each in saga.intents if (each.step, each.direction) == ("charge2", saga_pb2.DIRECTION_COMPENSATION)
     )
@@ -135,6 +143,7 @@ async def test_compensation_uses_new_address(tmp_path: Path) -> None:
         while company.charge("s", "charge1") is None:
             await pause()
         before = company.process.port
+
     async with in_process_coordinator(tmp_path) as coordinator, acme(tmp_path, "--silent") as company:
         assert company.process.port != before
         request = pb.RegisterParticipantRequest(
@@ -147,5 +156,6 @@ async def test_compensation_uses_new_address(tmp_path: Path) -> None:
         await handle.abort("it moved")
         assert isinstance(await handle.wait(BOUND), Compensated)
         charge = company.charge("s", "charge1")
+
     assert charge is not None
     assert charge.refunded

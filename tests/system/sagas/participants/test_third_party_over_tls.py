@@ -81,6 +81,7 @@ async def test_rotated_ca_and_token_are_used_and_never_leaked(
     (secrets / "token").write_text("outdated\n")
     wants = ("--expect", f"authorization=Bearer {TOKEN}", "--expect", "x-tenant=shop")
     secured = ("--certificate", str(certificate), "--key", str(key), "--client-ca", str(right.certificate), *wants)
+
     async with (
         acme(tmp_path, *secured) as company,
         in_process_coordinator(tmp_path, secrets_dir=str(secrets)) as coordinator,
@@ -88,6 +89,7 @@ async def test_rotated_ca_and_token_are_used_and_never_leaked(
         request = known(company.process.address)
         with pytest.raises(grpc.aio.AioRpcError, match=r"UNAVAILABLE.*the TLS settings match"):
             await coordinator.registry.RegisterParticipant(request)
+
         request.descriptors.CopyFrom(files_of(charges_pb2.DESCRIPTOR))
         await coordinator.registry.RegisterParticipant(request)
         handle = await coordinator.client.start(charging(), ScenarioInput(), saga_id="s")
@@ -95,12 +97,15 @@ async def test_rotated_ca_and_token_are_used_and_never_leaked(
         shutil.copy(right.certificate, secrets / "ca.pem")
         await once(handle, lambda charge: "who are you?" in charge.last_error)
         (secrets / "token").write_text(f"{TOKEN}\n")
+
         assert isinstance(await handle.wait(BOUND), Committed)
         assert company.charge("s", "charge") is not None
+
         request.ClearField("descriptors")
         shown = await coordinator.registry.RegisterParticipant(request)
         listed = await coordinator.registry.ListParticipants(pb.ListParticipantsRequest())
         assert shown.participant.services == ["acme.v1.ChargeService"]
+
     said = capsys.readouterr()
     assert TOKEN not in said.out + said.err + str(shown) + str(listed)
     assert TOKEN.encode() not in stored(tmp_path)

@@ -37,6 +37,7 @@ async def test_backlog_says_what_it_waits_for(tmp_path):
                 return (await http.get(path)).raise_for_status().text
 
         assert not (await node.client.get(TAIL)).intents
+
         for saga_id, wait in ((HEAD, RATE), (TAIL, SLOT)):
             with pytest.raises(WaitTimeoutError, match=f"it {wait}; wait again"):
                 await node.client.handle(MAIL, saga_id).wait(timeout=timedelta(milliseconds=10))
@@ -44,6 +45,7 @@ async def test_backlog_says_what_it_waits_for(tmp_path):
             for text in (await cli("get", saga_id), await page(f"/sagas/{saga_id}")):
                 assert wait in text
                 assert not MISLEADING.search(text)
+
         assert SLOT in await cli("list", "--limit", "3")
         assert SLOT.removeprefix("w") in await page("/sagas")
         assert "mail-" not in await cli("list", "--stalled-for", "1ms")

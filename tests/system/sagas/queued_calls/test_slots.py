@@ -134,6 +134,7 @@ async def test_kill_leaves_only_the_call_on_the_wire_in_doubt(node, saga, steps,
     rates, capacity = ((1 / 60, 50), 0) if limit == "rate" else ((None, None), 1)
     slow, fast = (Post(received, rate).service for rate in rates)
     options = {"port": free_port(), "capacity": capacity}
+
     async with SagaClient(node.address) as client, serving("desk", desk, node) as front, asyncio.TaskGroup() as group:
         async with serving("post", slow, node, **options) as back:
             await asyncio.gather(front.announced(), back.announced())
@@ -142,6 +143,7 @@ async def test_kill_leaves_only_the_call_on_the_wire_in_doubt(node, saga, steps,
             runs = [group.create_task(run(client, saga, saga_id)) for saga_id in SAGA_IDS]
             await wait_until_queued(client, len(expected))
             await node.kill()
+
         async with serving("post", fast, node, **options):
             await node.start()
             await asyncio.wait_for(asyncio.gather(*runs), BOUND_S)
@@ -150,6 +152,7 @@ async def test_kill_leaves_only_the_call_on_the_wire_in_doubt(node, saga, steps,
                     await pause()
             ended = [await client.get(saga_id) for saga_id in SAGA_IDS]
             calls = await calls_to_post(client)
+
     assert [letter.reason for letter in letters] == [saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN]
     assert sorted(received) == [("on-the-wire", "send"), *expected]
     assert {saga_pb2.Saga.State.Name(each.state) for each in ended} == {f"STATE_{state}"}
@@ -197,6 +200,7 @@ async def test_slow_calls_to_a_users_server_all_run_at_once(tmp_path, server):
     steps = RawSteps(plan={"a/action": [Reply(until=answer)]})
     saga = Saga("slow", input=ScenarioInput)
     saga.pivot("a", Do(name="a"), timeout=LONG)
+
     async with served(steps, **server), in_process_coordinator(tmp_path, connect_gate_s=20) as node:
         await node.announce("own", steps.address)
         handles = await asyncio.gather(*(node.client.start(saga, ScenarioInput()) for _ in range(count)))
@@ -205,6 +209,7 @@ async def test_slow_calls_to_a_users_server_all_run_at_once(tmp_path, server):
         at_once = len(steps.seen)
         answer.set()
         ends = [await handle.wait(LONG) for handle in handles]
+
     assert at_once == count
     assert all(isinstance(end, Committed) for end in ends)
     assert [seen.metadata["amends-attempt"] for seen in steps.seen] == ["1"] * count

@@ -58,19 +58,24 @@ async def test_slow_participant_does_not_block_the_api(tmp_path: Path, ledger_ur
     """L2: in-flight calls hold no ledger connection."""
     woken = asyncio.Event()
     plan = {"a": [Reply(until=woken)]}
+
     async with raw_steps(plan) as participant, in_process_coordinator(tmp_path, ledger_url=ledger_url) as coordinator:
         await coordinator.announce("raw", participant.address)
         saga = steps("a", attempt_timeout=ATTEMPT)
         starts = (coordinator.client.start(saga, ScenarioInput(), saga_id=f"s-{n}") for n in range(COUNT))
+
         handles = await asyncio.gather(*starts)
         await eventually(lambda: participant.has_seen(COUNT), what="all calls are under way", bound_s=30)
         known = await handles[0].get()
         assert known.state == saga_pb2.Saga.STATE_RUNNING, "no call has ended yet"
+
         times = await api_latencies(coordinator, known)
         assert median(times) < PROMISED_S
         assert max(times) < SLOWEST_S
+
         states = [saga.state async for saga in coordinator.client.list()]
         assert states == [saga_pb2.Saga.STATE_RUNNING] * (COUNT + 10)
+
         woken.set()
         await asyncio.gather(*(handle.wait(BOUND) for handle in handles))
         assert len(participant.calls("a/action")) == COUNT + 10

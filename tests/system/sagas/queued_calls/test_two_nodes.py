@@ -136,6 +136,7 @@ async def test_compensation_goes_before_the_backlog_of_another_node(postgres_led
             await eventually(lambda: len(shop.calls) > started, what="the next call")  # noqa: B023 - awaited at once
             if "release" in shop.calls:
                 break
+
         assert "release" in shop.calls
 
 

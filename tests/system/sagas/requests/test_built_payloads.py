@@ -123,12 +123,15 @@ def test_code_without_the_builder_is_reported_and_loses_no_signal(terminal):
     terminal.run("amends check service.py --against localhost:7070")
     found = terminal.run("UNDECLARED=1 amends check service.py --against localhost:7070", status=1)
     assert "lacks the method shop.Payments/BuildPayloadApproval" in " ".join(found.split())
+
     service.stop()
     terminal.run("""amends saga start order --id a --input '{"amount": 5000}'""")
     service = terminal.serve("UNDECLARED=1 python service.py")
     refusal = " ".join(terminal.run("""amends saga start order --input '{"amount": 1}'""", status=1).split())
+
     assert "Nothing was stored. Send it again when the service is back" in refusal
     assert "must call builds(Approval)" in " ".join(terminal.run(APPROVE.format("a"), status=1).split())
+
     service.stop()
     service = terminal.serve("DAY=2 python service.py")
     terminal.run(APPROVE.format("a"))

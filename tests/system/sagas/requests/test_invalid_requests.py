@@ -71,7 +71,9 @@ async def test_start_saga_reports_all_violations(served: InProcessCoordinator) -
         wait_timeout=Duration(seconds=61),
         labels={"Big": "x", "long": "x" * 257, "nul": "a\0b", **{f"k{n}": "" for n in range(16)}},
     )
+
     refusal = await refused(served.sagas.StartSaga(request))
+
     assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
     assert refusal.reason == "INVALID_REQUEST"
     assert {path.partition("[")[0] for path in refusal.paths} == {
@@ -157,9 +159,11 @@ async def test_small_definition_reports_all_violations(served: InProcessCoordina
     definition.steps[0].action.retry.total_timeout.CopyFrom(Duration())
     definition.steps[0].action.retry.maximum_refusal_count = -1
     definition.steps[0].action.request.bindings[1].target = "nowhere"
+
     refusal = await refused(
         served.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
     )
+
     assert refusal.reason == "INVALID_DEFINITION"
     assert set(refusal.paths) == {
         "timeout",
@@ -170,6 +174,7 @@ async def test_small_definition_reports_all_violations(served: InProcessCoordina
         "steps[0].action.retry.maximum_refusal_count",
         "steps[0].action.request.bindings[1].target",
     }
+
     unknown = await refused(served.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name="odd")))
     assert unknown.reason == "DEFINITION_NOT_FOUND"
 
@@ -233,9 +238,11 @@ async def test_register_participant_reports_all_violations(served: InProcessCoor
     instance = registry_service_pb2.ParticipantInstance(instance_id="a b", address="unix:/tmp/x", capacity=-1)
     files = scenario_files()
     files.file[0].source_code_info.location.add(leading_comments="x" * 33_000)
+
     refusal = await announced_badly(
         served, name=NASTY, services=["", "no service", SERVICE], instance=instance, descriptors=files
     )
+
     assert set(refusal.paths) == {
         "name",
         "services[0]",
@@ -245,6 +252,7 @@ async def test_register_participant_reports_all_violations(served: InProcessCoor
         "instance.capacity",
         "descriptors",
     }
+
     empty = await refused(served.registry.RegisterParticipant(registry_service_pb2.RegisterParticipantRequest()))
     assert set(empty.paths) == {"name", "services", "instance.instance_id", "instance.address"}
     assert "services" in (await announced_badly(served, services=[f"a.B{n}" for n in range(65)])).paths
@@ -265,14 +273,17 @@ async def test_coordinator_survives_grpc_level_errors(served: InProcessCoordinat
     with pytest.raises(grpc.aio.AioRpcError) as large:
         await served.sagas.StartSaga(start(input=too_large))
     assert large.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
     channel: Any = served.channel  # Any: bytes in, bytes out, which grpcio's stubs can't say
     with pytest.raises(grpc.aio.AioRpcError) as unknown:
         await channel.unary_unary("/amends.v1.SagaService/Nothing")(b"")
     assert unknown.value.code() is grpc.StatusCode.UNIMPLEMENTED
+
     with pytest.raises(grpc.aio.AioRpcError) as late:
         await served.sagas.WaitSaga(pb.WaitSagaRequest(saga_id="x"), timeout=0)
     # On one machine the answer may be faster than even this deadline.
     assert late.value.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.NOT_FOUND)
+
     broken = await refused(channel.unary_unary("/amends.v1.SagaService/StartSaga")(b"\xff\xff"))
     assert broken.reason == "INVALID_REQUEST"
 
@@ -292,14 +303,17 @@ async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path)
         definition.ClearField("output")
         definition.ClearField("output_type")
         del definition.steps[0].action.request.bindings[0]
+
         await coordinator.sagas.RegisterSagaDefinition(pb.RegisterSagaDefinitionRequest(definition=definition))
         anything = AnyMessage()
         anything.Pack(odd)
         labels = {"odd": "é\x1b[31m" * 10}
         request = start("odd", definition_name="odd", input=anything, labels=labels)
         assert (await coordinator.sagas.StartSaga(request)).started
+
         saga = (await coordinator.sagas.GetSaga(pb.GetSagaRequest(saga_id="odd"))).saga
         assert not (await coordinator.sagas.StartSaga(request)).started
+
     kept = ScenarioInput()
     raw = BytesValue()
     if delay == NO_JSON:
@@ -308,6 +322,7 @@ async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path)
         kept = ScenarioInput.FromString(raw.value)
     else:
         assert saga.input.Unpack(kept)
+
     assert kept == odd
     assert dict(saga.labels) == labels
 
@@ -318,6 +333,7 @@ async def test_large_registration_does_not_block_other_requests(tmp_path: Path) 
     files = scenario_files()
     for number in range(10_000):
         files.file[0].message_type.add(name=f"Type{number}").field.add(name="text", number=1, type=9, label=1)
+
     async with in_process_coordinator(tmp_path) as coordinator:
         request = announcement(services=[f"{files.file[0].package}.S"], descriptors=files)
         files.file[0].service.add(name="S").method.add(
@@ -326,8 +342,11 @@ async def test_large_registration_does_not_block_other_requests(tmp_path: Path) 
         request.descriptors.CopyFrom(files)
         announcing = asyncio.ensure_future(coordinator.registry.RegisterParticipant(request))
         turns = 0
+
         while not announcing.done():
             await pause()
             turns += 1
+
         assert (await announcing).participant.name == "steps"
+
     assert turns > 5, "the loop stood still"

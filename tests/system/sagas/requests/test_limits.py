@@ -110,6 +110,7 @@ async def test_every_list_has_the_same_limits(tmp_path: Path) -> None:
             (desk.ListNodes, operator_service_pb2.ListNodesRequest),
             (registry.ListParticipants, registry_service_pb2.ListParticipantsRequest),
         ]
+
         for ask, request in lists:
             for size in (-1, 1_001, 2**31 - 1):
                 assert (await refused(ask(request(page_size=size)))).paths == ("page_size",)
@@ -157,8 +158,10 @@ async def test_extreme_client_deadlines(tmp_path: Path) -> None:
             await code_of(coordinator, replaced(f"s-{number}", known), timeout_s)
             for number, timeout_s in enumerate(timeouts_s)
         ]
+
         assert set(codes) <= {grpc.StatusCode.OK, grpc.StatusCode.DEADLINE_EXCEEDED}
         assert codes[4] is grpc.StatusCode.OK
+
         async for saga in coordinator.client.list():
             end = await coordinator.client.handle(steps("a"), saga.saga_id).wait(BOUND)
             assert isinstance(end, Committed)
@@ -183,14 +186,17 @@ async def test_participant_text_is_escaped_and_truncated(tmp_path: Path, capsys:
     info.Pack(error_details_pb2.ErrorInfo(reason=NASTY[:1_000], domain="bank"))
     details = bytes(status_pb2.Status(code=9, details=[info]).SerializeToString())
     no = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text=NASTY, trailers=(("grpc-status-details-bin", details),))
+
     async with raw_steps({"no": [no], "undo_a": [no]}) as participant, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", participant.address)
         saga = steps("a", "no", attempt_timeout=BOUND, undo_retry=SHORT)
+
         end = await coordinator.client.run(saga, ScenarioInput(), saga_id="s", timeout=BOUND)
         whole = await coordinator.client.get("s")
         desk = operator_service_pb2_grpc.OperatorServiceStub(coordinator.channel)
         (letter,) = (await desk.ListDeadLetters(operator_service_pb2.ListDeadLettersRequest())).dead_letters
         listed = (await coordinator.sagas.ListSagas(pb.ListSagasRequest())).sagas[0]
+
     words = [
         whole.failure.message,
         whole.failure.reason,
@@ -205,6 +211,7 @@ async def test_participant_text_is_escaped_and_truncated(tmp_path: Path, capsys:
         assert text.isprintable()
         assert len(text.encode()) <= TEXT_LIMIT_BYTES
     assert not isinstance(end, Committed)
+
     logged = "".join(capsys.readouterr())
     assert "dead letter opened" in logged
     assert "\\x1b[31m" in logged

@@ -43,7 +43,9 @@ async def test_concurrent_conflicting_starts_create_one_saga(ledger_url: str, tm
         saga = patient_steps("a", "b")
         amounts = [10 if number % 2 else 99 for number in range(50)]
         starts = (client.start(saga, ScenarioInput(amount=amount), saga_id="f06") for amount in amounts)
+
         answers = await asyncio.gather(*starts, return_exceptions=True)
+
         accepted = {a for a, answer in zip(amounts, answers, strict=True) if not isinstance(answer, BaseException)}
         refused = {a for a, answer in zip(amounts, answers, strict=True) if isinstance(answer, SagaIdInUseError)}
         assert len(accepted) == 1
@@ -61,11 +63,13 @@ async def test_participant_refuses_key_with_other_request(tmp_path: Path) -> Non
         await eventually(lambda: any(entry.step == "b" for entry in system.journal.read()), what="b is running")
         participant = system.participant
         assert participant is not None
+
         async with grpc.aio.insecure_channel(participant.address) as channel:
             step_service = StepServiceStub(channel)
             copied = await code_of(step_service.Do(DoRequest(name="b", amount=10), metadata=as_step("b"), timeout=10))
             assert isinstance(await handle.wait(), Committed)
             other = await code_of(step_service.Do(DoRequest(name="a", amount=99), metadata=as_step("a"), timeout=10))
+
         assert copied == grpc.StatusCode.OK
         assert other == grpc.StatusCode.ABORTED
         assert [entry.event for entry in system.journal.read()] == [*["begin", "effect", "end"] * 2, "begin", "end"]

@@ -75,6 +75,7 @@ async def test_repeated_start_ignores_default_version_and_labels(ledger_url: str
     ):
         await coordinator.announce("raw", participant.address)
         client = coordinator.client
+
         ends = [
             await (await client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})).wait()
             for saga, saga_id in ((GOOD, "good"), (BAD, "bad"))
@@ -84,6 +85,7 @@ async def test_repeated_start_ignores_default_version_and_labels(ledger_url: str
         for saga, saga_id in ((changed("a", "b"), "good"), (changed("a", "no"), "bad")):
             end = await (await client.start(saga, INPUT, saga_id=saga_id, labels={"try": "2"})).wait()
             assert end in ends
+
         answer = await coordinator.sagas.StartSaga(started_again("good", first.definition_name, INPUT))
         default = await coordinator.sagas.GetSagaDefinition(pb.GetSagaDefinitionRequest(name=first.definition_name))
         assert not answer.started
@@ -112,13 +114,16 @@ async def test_purged_saga_keeps_its_result(ledger_url: str, tmp_path: Path) -> 
                 await coordinator.client.start(saga, INPUT, saga_id=saga_id, labels={"try": "1"})
             for saga_id in ("good", "bad"):
                 await OperatorClient(coordinator).once(lambda saga: saga.purged, saga_id)
+
             calls = len(participant.seen)
             await check_results(coordinator)
             await check_other_input_type(coordinator)
+
         async with in_process_coordinator(tmp_path, **keeping) as coordinator:
             await coordinator.announce("raw", participant.address)
             await check_results(coordinator)
             await check_commands(coordinator)
+
         assert len(participant.seen) == calls
 
 

@@ -32,10 +32,12 @@ async def test_by_id(client, cli):
     provider.is_down = False
     assert "would be rerun as o-1~re-run" in await cli("rerun", "o-1", "--dry-run")
     assert "rerun as" not in await cli("get", "o-1")
+
     output = await cli("rerun", "o-1")
     assert "saga o-1: rerun as o-1~re-run" in output
     assert "A customer may have cancelled it" in output
     assert "already rerun as o-1~re-run" in await cli("rerun", "o-1")
+
     await charged("o-1~re-run")
     assert "rerun as: o-1~re-run" in await cli("get", "o-1")
     assert "rerun of: o-1" in await cli("get", "o-1~re-run")
@@ -48,8 +50,10 @@ async def test_filters_select_by_failure_and_need_confirmation(client, cli, monk
     await roll_back(client, "declined", order=Order("a", -1))
     provider.is_down = False
     assert "0 sagas" in await cli("rerun", "--failure-step", "reserve", "--yes")
+
     filters = "--failure-step", "charge", "--failure-reason", "PROVIDER_DOWN"
     assert "add --yes" in await cli("rerun", *filters, exit_code=2)
+
     dry_run = await cli("rerun", *filters, "--dry-run", "--yes")
     assert dry_run.splitlines() == [
         "    5 of order, PROVIDER_DOWN at charge",
@@ -58,6 +62,7 @@ async def test_filters_select_by_failure_and_need_confirmation(client, cli, monk
     ]
     assert "5 started, 0 already rerun" in await cli("rerun", *filters, "--yes")
     assert "0 started, 5 already rerun" in await cli("rerun", *filters, "--yes")
+
     rerun_ids = [f"o-{number}~re-run" for number in range(1, 6)]
     await charged(*rerun_ids)
     start_times = [(await client.get(saga_id)).create_time.ToNanoseconds() for saga_id in rerun_ids]
@@ -76,6 +81,7 @@ async def test_filters_leave_out_aborted_sagas_children_and_reruns(client, cli, 
     left_out = {"aborted or terminated sagas": "cancelled", "child sagas": "p~child", "reruns": "o-1~re-run"}
     form = await browser.get("/reruns/new?since=1h")
     output = await cli("rerun", "--since", "1h", "--yes")
+
     for kind, saga_id in left_out.items():
         assert f"1 left out: {kind} ({saga_id})" in output
         assert link(form, saga_id) == f"/sagas/{saga_id}"
@@ -90,12 +96,14 @@ async def test_filters_leave_out_the_parent_of_an_aborted_child(client, cli):
         order_saga(first=lambda saga: saga.sleep("nap", timedelta(minutes=5)))(parent.input),
         compensation=ORDER(parent.input),
     )
+
     handle = await client.start(parent, Order("a"), saga_id="p")
     async with asyncio.timeout(30):
         while "p~child" not in await cli("list"):
             await pause()
     await cli("abort", "p~child", "--reason", "the customer cancelled")
     await handle.wait()
+
     assert "1 left out: aborted or terminated sagas" in await cli("rerun", "--definition", "parent", "--yes")
 
 
@@ -133,12 +141,15 @@ async def test_console_reruns_one_saga(client, browser):
     provider.is_down = False
     form = await browser.get(link(await browser.get("/sagas/o-1"), "Rerun"))
     assert "A customer may have cancelled it" in form.text
+
     rerun = await submit(browser, form)
     assert re.search(r'Rerun of</dt><dd><a [^>]*href="/sagas/o-1"', rerun.text)
+
     original = await browser.get("/sagas/o-1")
     assert re.search(r'Rerun as</dt><dd><a [^>]*href="/sagas/o-1~re-run"', original.text)
     assert "/sagas/o-1/rerun" not in original.text
     assert isinstance(await client.handle(ORDER, "o-1~re-run").wait(), Committed)
+
     refusal = await browser.get("/sagas/o-1~re-run/rerun")
     assert refusal.status_code == 409
     assert "it is COMMITTED" in refusal.text
@@ -150,18 +161,22 @@ async def test_console_reruns_only_the_sagas_that_its_form_showed(client, browse
     form = await browser.get(link(await browser.get("/sagas?state=compensated&since=1h"), "Rerun matching"))
     assert "Rerun 2 sagas?" in form.text
     assert "failure_reason=PROVIDER_DOWN" in link(form, "Only these")
+
     form = await browser.get("/reruns/new?failure_reason=PROVIDER_DOWN")
     assert "Rerun 1 saga?" in form.text
     assert "an unrelated saga has the id" in form.text
+
     await roll_back(client, "late")
     provider.is_down = False
     assert (await submit(browser, form, until="")).status_code == 400
     assert (await submit(browser, form, reason="")).status_code == 400
+
     job = await submit(browser, form)
     async with asyncio.timeout(30):
         while 'aria-label="Progress" value="2" max="2"' not in job.text:
             await pause()
             job = await browser.get(str(job.url))
+
     assert "an unrelated saga has the id" in job.text
     await charged("o-2~re-run")
     assert (await browser.get("/reruns/new?defintion=order")).status_code == 400

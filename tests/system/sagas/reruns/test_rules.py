@@ -143,10 +143,13 @@ async def test_a_rerun_of_a_rerun_with_the_longest_id(client, operator):
     await roll_back(client, first)
     second = (await operator.rerun(first)).rerun_saga_id
     assert isinstance(await outcome(client, second), Compensated)
+
     provider.is_down = False
     assert not (await operator.rerun(first)).started
+
     third = (await operator.rerun(second)).rerun_saga_id
     assert isinstance(await outcome(client, third), Committed)
+
     middle = await client.get(second)
     assert middle.original_saga_id == first
     assert middle.rerun_saga_id == third
@@ -171,8 +174,10 @@ async def test_a_rerun_waits_for_the_locks_of_the_default_version(client, operat
     await client.run(locking, Order("b"), saga_id="other")
     await operator.rerun("o-1")
     waiter = await client.get("o-1~re-run")
+
     assert waiter.definition_version == (await client.get("other")).definition_version
     assert waiter.locks[0].holder_saga_id == "holder"
+
     await holder.signal("go", Go())
     assert isinstance(await outcome(client, "o-1~re-run"), Committed)
     assert provider.charged == ["other", "holder", "o-1~re-run"]
@@ -240,6 +245,7 @@ async def test_the_coordinator_checks_the_abort_as_it_starts_a_rerun(client, ope
     else:
         monkeypatch.setattr(SqlLedger, "start", abort_first)
         assert "it has just been aborted" in (await refused(operator.rerun("o-2"))).message
+
     assert await operator.rerun("o-1", by_filter=True) == pb.RerunSagaResponse(left_out="aborted or terminated sagas")
     assert not await operator.entries("o-1")
     assert (await operator.rerun("o-1")).started
@@ -269,10 +275,12 @@ async def test_refuses_until_the_on_compensated_steps_are_settled(client, operat
     saga.on_compensated("apologize", apologize(saga.input), retry=retry)
     await roll_back(client, "o-1", saga=saga)
     assert "on_compensated steps have not finished" in await operator.refusal("o-1")
+
     await until(client, "o-1", lambda saga: any("mailbox" in call.last_error for call in saga.intents))
     await operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="o-1"))
     (letter,) = (await until(client, "o-1", lambda saga: saga.dead_letters)).dead_letters
     assert "open dead letter" in await operator.refusal("o-1")
+
     finding = {"resolution": "RESOLUTION_HAPPENED", "reason": "by phone"}
     await operator.stub.ResolveDeadLetter(pb.ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, **finding))
     await until(client, "o-1", lambda saga: not saga.HasField("due_time"))

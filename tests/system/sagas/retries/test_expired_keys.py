@@ -61,19 +61,24 @@ async def test_compensation_is_not_retried_with_expired_key(timeline_ledger: str
         await system.start(undo_forgotten())
         saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATION_FAILED
+
         called = len(system.journal.begun("a", "compensation"))
         assert system.participant.effects("a") == 0
+
         await once_the_window_is_over(saga, "a", "compensation")
         system.participant.key.forget()
         letter = await system.operator.open_letter("a", "compensation")
+
         assert await system.operator.retry_error(letter) == EXPIRED
         assert len(system.journal.begun("a", "compensation")) == called
         assert await system.client.get("s") == saga
+
         system.network.does("a/compensation", Fate.PASS)
         system.participant.does("a/compensation", MISSING)
         await system.operator.retry(letter, forced=True)
         await eventually(lambda: len(system.journal.begun("a", "compensation")) > called, what="it is called again")
         saga = await system.wait_at_rest()
+
         assert saga.unproven
 
 
@@ -88,6 +93,7 @@ async def test_pivot_is_not_retried_with_expired_key(timeline_ledger: str, tmp_p
         system.participant.barrier.forget()
         letter = await system.operator.open_letter("p")
         assert await system.operator.retry_error(letter) == EXPIRED
+
         await system.operator.resolve(letter, "HAPPENED")
         saga = await system.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
         system.verify(saga)
@@ -101,6 +107,7 @@ async def test_retry_with_expired_key_uses_lookup(timeline_ledger: str, tmp_path
     async with proxied_system(timeline_ledger, tmp_path) as system:
         system.network.does("p/action", Fate.LOST)
         system.network.does("p/lookup", Fate.DROPPED)
+
         await system.start(pivot_forgotten(findable=True))
         saga = await system.wait_at_rest()
         called = len(system.journal.begun("p"))
@@ -108,6 +115,7 @@ async def test_retry_with_expired_key_uses_lookup(timeline_ledger: str, tmp_path
         system.network.does("p/lookup", Fate.PASS)
         await system.operator.retry(await system.operator.open_letter("p"))
         saga = await system.once(lambda saga: saga.state == saga_pb2.Saga.STATE_COMMITTED)
+
         system.verify(saga)
         assert len(system.journal.begun("p")) == called
         assert system.participant.ever("p") == 1

@@ -60,9 +60,11 @@ async def test_unparsable_or_oversized_response_is_unknown(tmp_path: Path) -> No
         "large": Reply(body=DoResponse(effect_id="x" * 1_000_000).SerializeToString()),
     }
     plan = {name: [reply] for name, reply in (garbage | odd).items()}
+
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
+
     assert {short(found[name]) for name in garbage} == {("COMPENSATED", "UNKNOWN", "SUCCEEDED")}
     assert {short(found[name]) for name in odd} == {("COMMITTED", "SUCCEEDED", "")}
     assert found["unknown_fields"].intents[0].response.value == GOOD + b"\xf8\x3f\x07"
@@ -85,9 +87,11 @@ async def test_malformed_error_text_and_details(tmp_path: Path) -> None:
         "soft_abort": Reply(trailers=(("amends-abort-bin", "zurück".encode()),)),
     }
     plan = {name: [reply] for name, reply in replies.items()}
+
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
+
     aborts = {name for name in plan if name.endswith("_abort")}
     assert {short(found[name]) for name in aborts} == {("COMPENSATED", "SUCCEEDED", "SUCCEEDED")}
     assert {short(found[name]) for name in plan.keys() - aborts} == {("COMPENSATED", "REJECTED", "")}
@@ -116,11 +120,13 @@ async def test_retry_info_is_obeyed_within_the_policy(on_sqlite: Borrow, delay: 
     retry = Retry(initial_delay=SOON, maximum_delay=timedelta(seconds=longest_s), total_timeout=BOUND)
     saga = Saga("patient", input=ScenarioInput)
     saga.step("a", Do(name="a"), retry=retry).compensated_by(Undo(name="a"))
+
     async with raw_steps({"a": [later, Reply()]}) as steps, on_sqlite(connect_gate_s=20) as operator:
         await operator.coordinator.announce("raw", steps.address)
         handle = await operator.coordinator.client.start(saga, ScenarioInput(), saga_id=operator.saga_id)
         assert isinstance(await handle.wait(BOUND), Committed)
         first, second = (await handle.get()).intents[0].attempts
+
     waited_s = (second.start_time.ToMicroseconds() - first.end_time.ToMicroseconds()) / 1e6
     assert waited_s >= (longest_s if delay.seconds > 0 else 0)
     assert waited_s < 15
@@ -158,6 +164,7 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
         ),
         "not_found": (RawResponse(headers=((b":status", b"404"),)), unknown),
     }
+
     async with AsyncExitStack() as stack:
         coordinator = await stack.enter_async_context(in_process_coordinator(tmp_path, participant_lease_s=300))
         for name, (wire, _) in cases.items():
@@ -169,6 +176,7 @@ async def test_malformed_http2_is_unknown_unless_rejected(tmp_path: Path) -> Non
             for name, (_, want) in cases.items()
         }
         found = await ends(coordinator, sagas)
+
     assert {name: short(saga) for name, saga in found.items()} == {name: want for name, (_, want) in cases.items()}
 
 
@@ -184,6 +192,7 @@ async def test_non_grpc_server_receives_no_calls(tmp_path: Path) -> None:
             found = await handle.get()
             if outcomes(found):
                 break
+
     assert isinstance(end, Compensated)
     assert outcomes(found) == {"NOT_SENT"}
     assert found.failure.reason == "TIMED_OUT"

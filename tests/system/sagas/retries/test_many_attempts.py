@@ -55,8 +55,10 @@ async def test_delays_and_history_stay_bounded(tmp_path: Path) -> None:
         await system.start(definition())
         saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
+
         undo = intent_of(saga, "a", "compensation")
         assert undo.attempt_count == MANY + 1
+
         numbers = [attempt.number for attempt in undo.attempts]
         assert numbers == [*range(1, 6), *range(MANY - 18, MANY + 2)]
         assert dict(undo.attempts_left_out) == {"UNAVAILABLE": MANY + 1 - 25}

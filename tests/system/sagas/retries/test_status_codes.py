@@ -45,6 +45,7 @@ async def test_every_status_code_from_an_action(tmp_path: Path) -> None:
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path, connect_gate_s=20) as coordinator:
         await coordinator.announce("raw", steps.address)
         found = await ends(coordinator, {name: one_step(name, counted=True) for name in plan})
+
     rejected = ("COMPENSATED", "REJECTED", "")
     unknown = ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
     expected = {code.name.lower(): (rejected, {"REJECTED"}, 1) for code in REFUSALS}
@@ -65,10 +66,12 @@ async def test_every_status_code_from_a_compensation(tmp_path: Path) -> None:
     """S4: only OK succeeds. Other codes are retried, then parked."""
     codes = [code for code in Code if code is not Code.OK]
     plan = {f"undo_{code.name.lower()}": [Reply(code=code, text=NO)] for code in codes}
+
     async with raw_steps(plan | NEXT_IS_REFUSED) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         names = [code.name.lower() for code in codes]
         found = await ends(coordinator, {name: one_step(name, refused_after=True, counted=True) for name in names})
+
     expected = {code.name.lower(): ["REFUSED"] for code in REFUSALS}
     expected |= {code.name.lower(): ["NO_HANDLER"] for code in WIRING}
     expected |= {code.name.lower(): ["BUDGET_SPENT"] for code in PROVES_NOTHING}
@@ -86,11 +89,13 @@ async def test_timed_out_action_is_compensated_by_key(tmp_path: Path) -> None:
         saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=COUNTED).compensated_by(
             Undo(name=name), by_key=True, retry=COUNTED
         )
+
     async with raw_steps({"b": [slow]}) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         assert isinstance(end, Compensated)
         assert end.unproven
+
     sides = [seen.side for seen in steps.seen]
     assert sides[0] == "a/action"
     assert sides[-2:] == ["b/compensation", "a/compensation"]
@@ -104,10 +109,12 @@ async def test_timed_out_action_parks_if_compensation_needs_its_response(tmp_pat
     for name in ("a", "b"):
         step = saga.step(name, Do(name=name), timeout=IMPATIENT if name == "b" else None, retry=COUNTED)
         step.compensated_by(Undo(effect_id=step.response.effect_id, name=name), retry=COUNTED)
+
     async with raw_steps({"b": [Reply(delay_s=60)]}) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         end = await (await coordinator.client.start(saga, ScenarioInput(), saga_id="s")).wait(BOUND)
         found = await coordinator.client.get("s")
+
     assert isinstance(end, CompensationFailed)
     assert [(letter.step, letter.reason) for letter in end.dead_letters] == [("b", "OUTCOME_UNKNOWN")]
     assert found.attention_required
@@ -121,10 +128,12 @@ async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> 
     no = Reply(code=Code.FAILED_PRECONDITION, text="no")
     sealed = Reply(code=Code.FAILED_PRECONDITION, text="no", trailers=(("amends-sealed", "1"),))
     plan = {"sealed": [lost, sealed], "unsealed": [lost, no], "sealed_later": [lost, no, sealed]}
+
     async with raw_steps(plan) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         sagas = {name: one_step(name, counted=True) for name in plan}
         found = await ends(coordinator, sagas)
+
     assert short(found["sealed"]) == ("COMPENSATED", "REJECTED", "")
     assert not found["sealed"].unproven
     assert short(found["unsealed"]) == ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
@@ -137,12 +146,15 @@ async def test_not_found_by_a_compensation(tmp_path: Path) -> None:
     """S4: "not found" means "nothing to undo" only where the action was never proven to have happened."""
     missing = Reply(code=Code.NOT_FOUND, text="what?")
     plan = {"unknown": [Reply(code=Code.INTERNAL)], "undo_unknown": [missing], "undo_known": [missing]}
+
     async with raw_steps(plan | NEXT_IS_REFUSED) as steps, in_process_coordinator(tmp_path) as coordinator:
         await coordinator.announce("raw", steps.address)
         sagas = {
             "unknown": one_step("unknown", counted=True),
             "known": one_step("known", refused_after=True, counted=True),
         }
+
         found = await ends(coordinator, sagas)
+
     assert short(found["unknown"]) == ("COMPENSATED", "UNKNOWN", "NOTHING_TO_UNDO")
     assert short(found["known"]) == ("COMPENSATION_FAILED", "SUCCEEDED", "PARKED")

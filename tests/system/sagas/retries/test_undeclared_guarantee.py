@@ -34,6 +34,7 @@ async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, 
     saga = Saga("pay", input=scenario_pb2.ScenarioInput)
     for name in "ab":
         saga.step(name, Do(name=name), guarantee=guarantee).compensated_by(Undo(name=name), retry=QUICK)
+
     async with raw_steps(replies) as participant, in_process_coordinator(tmp_path) as coordinator:
         if static:
             connection = pb.StaticConnection(target=participant.address)
@@ -42,6 +43,7 @@ async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, 
             await coordinator.registry.RegisterParticipant(request)
         else:
             await coordinator.announce("steps", participant.address)
+
         handle = await coordinator.client.start(saga, scenario_pb2.ScenarioInput(), saga_id="s")
         await handle.wait()
         assert (await coordinator.client.get("s")).unproven is unproven

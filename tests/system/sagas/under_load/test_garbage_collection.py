@@ -48,6 +48,7 @@ async def test_every_saga_ends(tmp_path: Path) -> None:
         system.participant.does("no/action", REFUSE)
         collecting = asyncio.create_task(collect())
         ends = ["yes" if number % 2 else "no" for number in range(MANY)]
+
         handles = await asyncio.gather(*(system.start(definition(end), f"s-{n}") for n, end in enumerate(ends)))
         await asyncio.gather(*(handle.wait() for handle in handles))
         over.set()

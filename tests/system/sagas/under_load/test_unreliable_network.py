@@ -151,16 +151,19 @@ async def test_network_faults_keep_every_promise(ledger_url: str, tmp_path: Path
         definition(shape, promise, policy) for shape in SHAPES for promise in (GUARDED, KEYED) for policy in POLICIES
     ]
     lives = [SagaRun(f"s-{number}", dice.choice(sagas)) for number in range(MANY)]
+
     async with proxied_system(ledger_url, tmp_path, abort_grace_s=0.2) as system:
         chance = RandomFaults(dice)
         system.network.chance = chance.fate
         system.participant.chance = chance.reply
+
         states = await asyncio.gather(*(life.run(system, dice) for life in lives))
         # On a busy machine, the whole burst may time out. More sagas then run alone, until both outcomes have occurred.
         while not {saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED} <= set(states):
             assert len(lives) < 2 * MANY, f"an outcome never occurred: {states}"
             lives.append(SagaRun(f"s-{len(lives)}", dice.choice(sagas)))
             states.append(await lives[-1].run(system, dice))
+
         system.network.chance = system.participant.chance = None
         for side in list(system.network.held):
             await system.network.deliver(side)

@@ -133,10 +133,12 @@ async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> 
     """S1 to S6, S8, L1."""
     steps = unreliable()
     process = coordinator(tmp_path, AMENDS_PARTICIPANT_LEASE_S="600")  # The participant registers only once.
+
     async with served(steps), stopped_at_the_end(process):
         await process.start()
         async with grpc.aio.insecure_channel(process.address) as channel:
             await RegistryServiceStub(channel).RegisterParticipant(announcement("raw", steps.address))
+
         for number in range(3):
             async with SagaClient(process.address, unavailable_timeout=timedelta(seconds=BOUND_S)) as client:
                 if number == 0:
@@ -144,8 +146,10 @@ async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> 
                 await eventually(partial(steps.has_seen, len(steps.seen) + 5), what="some calls")
             await process.kill()
             await process.start()
+
         async with SagaClient(process.address) as client:
             await verify_all(client, steps)
+
     assert "Traceback" not in process.log_text()
 
 

@@ -59,6 +59,7 @@ async def test_sealed_lookup_settles_the_step(database: BarrierDatabase, tmp_pat
     async with barred(database, tmp_path) as system:
         system.network.does("b/action", Fate.HELD)
         saga = await system.wait_at_rest(held_back(pivot=pivot, findable=True))
+
         assert saga.state == COMPENSATED
         assert not saga.unproven
         assert not saga.attention_required

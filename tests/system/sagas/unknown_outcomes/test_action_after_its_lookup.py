@@ -51,8 +51,10 @@ async def test_an_unsealed_not_found_proves_nothing(new_system: NewSystem) -> No
     async with new_system() as system:
         system.participant.barrier.seals = False
         system.network.does("b/action", Fate.LATE)
+
         await system.start(undoable_late(GUARDED))
         saga = await system.wait_at_rest()
+
         assert saga.state == COMPENSATED
         assert not saga.unproven
         assert [entry.step for entry in system.journal.begun("b", "lookup")] == ["b"]
@@ -94,8 +96,10 @@ async def test_a_pivot_is_not_rolled_back_on_an_unsealed_not_found(new_system: N
     async with new_system() as system:
         system.participant.barrier.seals = False
         system.network.does("p/action", Fate.LATE)
+
         await system.start(pivot_late(promise))
         saga = await system.wait_at_rest()
+
         assert saga.state == RUNNING
         assert saga.attention_required
         assert Code.OK in await system.network.deliver("p/action")
@@ -124,10 +128,12 @@ async def test_compensation_waits_for_running_duplicate(new_system: NewSystem) -
         works = asyncio.Event()
         system.participant.does("b/action", Reply(until=works))
         system.network.does("b/action", Fate.UNHEARD)
+
         await system.start(running_late())
         await eventually(lambda: len(system.journal.begun("b", "compensation")) > 1, what="it is asked again")
         works.set()
         saga = await system.wait_at_rest()
+
         assert saga.state == COMPENSATED
         assert not saga.unproven
         assert system.participant.ever("b") == 1

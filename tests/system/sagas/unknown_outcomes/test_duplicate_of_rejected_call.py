@@ -32,10 +32,13 @@ async def test_duplicate_is_rejected_too(new_system: NewSystem, *, pivot: bool) 
     async with new_system() as system:
         system.participant.does("b/action", REFUSE, OK)
         system.network.does("b/action", Fate.DOUBLED)
+
         await system.start(definition(pivot=pivot))
         saga = await system.wait_at_rest()
+
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert not saga.unproven
+
         outcomes = [each.outcome for intent in saga.intents if intent.step == "b" for each in intent.attempts]
         assert outcomes == [saga_pb2.OUTCOME_REJECTED_SEALED]
         assert await system.network.deliver("b/action") == [Code.FAILED_PRECONDITION]

@@ -42,6 +42,7 @@ async def test_pivot_parks_and_nothing_is_compensated(new_system: NewSystem, pro
         system.network.does("p/action", fate)
         await system.start(definition(promise, fate))
         saga = await system.wait_at_rest()
+
         assert saga.state == saga_pb2.Saga.STATE_RUNNING
         assert saga.point_of_no_return_passed
         assert [(each.step, each.reason) for each in saga.dead_letters] == [

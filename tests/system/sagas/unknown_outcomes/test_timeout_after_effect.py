@@ -45,6 +45,7 @@ async def test_timed_out_step_is_compensated_first(tmp_path: Path, promise: Prom
         saga = await system.wait_at_rest()
         assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
         assert saga.unproven is (promise is KEYED)
+
         attempts = system.journal.begun("b")
         assert len(attempts) > 1
         assert {entry.key for entry in attempts} == {"s/b/action"}

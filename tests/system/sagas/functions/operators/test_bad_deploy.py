@@ -134,6 +134,7 @@ async def test_a_node_reports_the_failures_that_another_has_written(tmp_path, po
             await owner.client.start(trip, Bill("ann"), saga_id=saga_id)
             await operator.once(lambda saga: saga.function_error, saga_id)
         (queue,) = (await operator.stub.GetQueueStatistics(pb.GetQueueStatisticsRequest())).queues
+
         assert queue.definition_name == "trip"
         assert queue.length == 2
 
