@@ -146,6 +146,45 @@ async def find(idempotency_key):
     return cards.get(idempotency_key)
 """
 
+SPEND_TWICE = """
+from datetime import timedelta
+
+from sqlalchemy import text
+
+from amends import RunningSaga
+from amends.testing import NoFault, Rehearsal, run
+from loyalty import create_tables, engine, loyalty, spend
+
+
+@loyalty.saga(timeout=timedelta(minutes=5))
+async def purchase(saga: RunningSaga, customer: str, points: int) -> None:
+    await saga.call(spend(customer, points))
+
+
+class DeliverTwice(NoFault):
+    async def call(self, site, send):
+        if site.step == "spend":
+            await send()
+        return await send()
+
+
+async def main() -> None:
+    await create_tables()
+    async with engine.begin() as connection:
+        await connection.execute(text("INSERT INTO account VALUES ('c1', 50)"))
+
+    async with Rehearsal({"shop": [loyalty]}, fault=DeliverTwice()) as rehearsal:
+        await rehearsal.run(purchase("c1", 10))
+
+    async with engine.connect() as connection:
+        print("points left:", await connection.scalar(text("SELECT points FROM account")))
+    await engine.dispose()
+
+
+if __name__ == "__main__":
+    run(main)
+"""
+
 USE_THE_BARRIER = """
 import logging
 from datetime import timedelta
@@ -265,7 +304,11 @@ def test_label_step_reports_each_kind_of_failure(terminal):
 
 
 def test_duplicate_call_spends_points_once(terminal):
-    terminal.follow(GUIDES / "barrier.md")
+    terminal.copy(GUIDES / "barrier.md")
+    terminal.write("spend_twice.py", SPEND_TWICE)
+
+    assert terminal.run("python spend_twice.py") == "points left: 40\n"
+    assert terminal.run("python purge.py") == "deleted rows: 0\n"
 
 
 @pytest.mark.exhaustive

@@ -8,6 +8,121 @@ GUIDE = DOCS / "guides" / "saga-functions.md"
 WAITS_GUIDE = DOCS / "guides" / "function-waits.md"
 FAILURES_GUIDE = DOCS / "guides" / "function-failures.md"
 
+TEST_UNPAID = """
+from test_checkout import ORDER, empty_shelf
+
+from amends.testing import Rehearsal, run
+
+
+def test_an_unpaid_order_rolls_back():
+    async def main():
+        async with empty_shelf() as shelf, Rehearsal(shelf.participants()) as rehearsal:
+            end = await rehearsal.run(ORDER)
+            assert end.reason == "UNPAID", rehearsal.timeline()
+            shelf.check(end)
+
+    run(main)
+"""
+
+TEST_APPROVALS = """
+import asyncio
+
+from approvals import approvals, approve, decision
+
+from amends.testing import Rehearsal, run
+from store import store
+
+
+def test_an_approval_stops_the_reminders(capsys):
+    async def main():
+        async with Rehearsal({"store": [store, approvals]}) as rehearsal:
+            handle = await rehearsal.client.start(approve("May we buy a kettle?"))
+            await asyncio.sleep(2.5 * 24 * 3600)
+            await handle.signal(decision, True, event_id="answer-1")
+            return await handle.result()
+
+    assert run(main) is True
+    assert capsys.readouterr().out.count("Please decide.") == 2
+"""
+
+TEST_RENTALS = """
+import pytest
+from rentals import extend, rent, rentals, returned
+
+from amends import SignalRefusedError
+from amends.testing import Rehearsal, run
+from store import store
+
+
+def test_each_extension_counts_once():
+    async def main():
+        async with Rehearsal({"store": [store, rentals]}) as rehearsal:
+            handle = await rehearsal.client.start(rent(days=1))
+            assert await handle.ask(extend, 3, event_id="request-1") == 4
+            assert await handle.ask(extend, 3, event_id="request-2") == 7
+            assert await handle.ask(extend, 3, event_id="request-1") == 4
+
+            with pytest.raises(SignalRefusedError, match="at most a week"):
+                await handle.ask(extend, 30, event_id="request-3")
+
+            await handle.signal(returned)
+            return await handle.result()
+
+    assert run(main) == "paid 700"
+"""
+
+TEST_INVOICES = """
+from invoices import invoices, paid_cents, payment_webhook, sell
+
+from amends.testing import Rehearsal, run
+from store import store
+
+
+def test_a_late_payment_is_refunded_once(capsys):
+    async def main():
+        async with Rehearsal({"store": [store, invoices]}) as rehearsal:
+            end = await rehearsal.run(sell("tea"))
+            assert end.reason == "UNPAID"
+
+            paid_cents[end.saga_id] = 500
+            await payment_webhook(rehearsal.client, end.saga_id)
+            await payment_webhook(rehearsal.client, end.saga_id)
+
+    run(main)
+    assert capsys.readouterr().out.count("refunded 500") == 1
+"""
+
+TEST_SAVEPOINTS = """
+import asyncio
+
+from car_rental import rent_car, swap
+from payouts import accounts, pay_sellers
+from sqlalchemy import text
+
+from amends.testing import Rehearsal, run
+from store import open_database, sessions, store
+
+
+def test_a_failure_undoes_only_its_own_part(tmp_path):
+    open_database(tmp_path / "store.db")
+
+    async def main():
+        async with Rehearsal({"store": [store, accounts]}) as rehearsal:
+            batch = await rehearsal.client.start(pay_sellers(["bakery", "closed"], 500))
+            assert await batch.result() == ["closed"]
+
+            rental = await rehearsal.client.start(rent_car("driver", "van"))
+            for number, car in enumerate(["coupe", "wagon", "unicorn"]):
+                await rental.signal(swap, car, event_id=f"request-{number}")
+            await asyncio.sleep(60)
+            assert (await rental.get()).status == "swap refused"
+
+    run(main)
+    with sessions() as session:
+        totals = session.execute(text("SELECT account, sum(amount) FROM entry GROUP BY 1 HAVING sum(amount) <> 0"))
+        assert dict(totals.all()) == {"bakery": -500, "paid out": 500, "driver": -200, "wagon": 1}
+"""
+
 POLL_FOR_DAYS = """
 import asyncio
 from datetime import timedelta
@@ -98,11 +213,18 @@ def test_blocking_function_commits_and_rolls_back(terminal):
 @pytest.mark.parametrize("selection", ["unpaid or abort", pytest.param("", marks=pytest.mark.exhaustive, id="all")])
 def test_guide_and_its_tests(terminal, selection):
     terminal.follow(GUIDE)
-    assert " passed" in terminal.run(f"python -m pytest test_checkout.py -k '{selection}'")
+    terminal.write("test_unpaid.py", TEST_UNPAID)
+
+    assert " passed" in terminal.run(f"python -m pytest test_unpaid.py test_checkout.py -k '{selection}'")
 
 
 def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
     terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE)
+    terminal.write("test_approvals.py", TEST_APPROVALS)
+    terminal.write("test_rentals.py", TEST_RENTALS)
+    terminal.write("test_invoices.py", TEST_INVOICES)
+    terminal.write("test_savepoints.py", TEST_SAVEPOINTS)
+
     assert "4 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
 
 

@@ -1,6 +1,7 @@
 """Runs the guides on testing and on overlapping sagas."""
 
 import re
+from textwrap import indent
 
 import pytest
 
@@ -9,12 +10,38 @@ from tests.support.docs.pages import DOCS, apply_diff, blocks, commands, matches
 GUIDE = DOCS / "guides" / "testing.md"
 OVERLAP = DOCS / "guides" / "overlapping-sagas.md"
 
+TEST_SOLD_OUT = """
+from unittest.mock import patch
+
+from tickets import reserve, sale
+from world import Theatre, opened
+
+from amends import Rejected
+from amends.testing import Rehearsal, run
+
+async def main():
+    async with opened(Theatre()) as theatre, Rehearsal(theatre.participants()) as rehearsal:
+{snippet}
+    return end
+
+def test_a_full_hall_ends_the_sale():
+    assert run(main).reason == "SOLD_OUT"
+"""
+
 
 @pytest.mark.timeout(300)
 def test_examples_pass(terminal):
     terminal.follow(GUIDE)
     case = "sale/too-many/reserve/action/request-lost"
     assert "consistent=1" in terminal.run(f"python -m amends.testing test_faults:SALE --case {case}")
+
+
+def test_the_crash_outage_and_mock_examples_pass(terminal):
+    terminal.copy(GUIDE)
+    (snippet,) = (code for code in blocks(GUIDE, "python") if "patch.object" in code)
+    terminal.write("test_sold_out.py", TEST_SOLD_OUT.format(snippet=indent(snippet, " " * 8)))
+
+    assert "3 passed" in terminal.run("python -m pytest test_interruptions.py test_outage.py test_sold_out.py")
 
 
 def test_the_webhook_example_passes(terminal):

@@ -13,13 +13,18 @@ import stripe
 
 from amends.testing import OperatorRequiredError, Rehearsal, run
 from amends.v1.saga_pb2 import Saga
-from tests.support.docs.pages import DOCS, blocks, named_files
+from tests.support.docs.pages import DOCS, named_files
 from tests.system.docs.stripe_mock import LOST, StripeMock
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 GUIDE = DOCS / "guides" / "vendor-libraries.md"
-DISTRUST = blocks(GUIDE, "text")[0].strip()
+DISTRUST = (
+    "Your card was declined. (this rejection is not trusted, because an earlier attempt may have taken effect; "
+    "a lookup= on the step can find out, and codes=Codes(already_done=...) declares a code that means a duplicate. "
+    "A handler of your own may use sealed= only if its provider repeats the first answer for each idempotency key, "
+    "and never for an error about a reused key or an invalid request)"
+)
 UNSEALED = {"sealed=True, ": ""}
 _numbers = count()
 

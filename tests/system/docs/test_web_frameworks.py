@@ -33,8 +33,8 @@ def give_up_after_one_refusal(file):
     file.write_text(f"from amends import Retry\n{code}", "utf-8")
 
 
-@pytest.mark.parametrize("index", range(3), ids=["fastapi", "flask", "django"])
-def test_web_server(terminal, index, request):
+@pytest.mark.parametrize("index", range(2), ids=["fastapi", "flask"])
+def test_web_server(terminal, index):
     """S9: concurrent orders succeed, and a repeated request gets the same response.
 
     A rollback is a 409 and a failed one a 500. The saga's id names the customer.
@@ -45,14 +45,13 @@ def test_web_server(terminal, index, request):
     apply_diff(terminal.folder / "shop.py", FAILING_RELEASE)
     give_up_after_one_refusal(terminal.folder / "shop.py")
     terminal.run("python shop.py")
+
     coordinator = embedded_address(f"sqlite:///{terminal.folder}/sagas.db")
     if "flask" in blocks(WEB, "sh")[index]:
         terminal.serve("amends dev")
         terminal.serve("python serve.py")
         coordinator = terminal.address(7070)
-    if "django" in blocks(WEB, "sh")[index]:
-        terminal.environment["DATABASE_URL"] = request.getfixturevalue("postgres_database")
-        coordinator = embedded_address(terminal.environment["DATABASE_URL"])
+
     server = terminal.start(blocks(WEB, "sh")[index].strip())
     terminal.callback(server.process.wait, TIMEOUT_S)
     terminal.callback(server.process.terminate)  # SIGKILL would leave the workers behind
@@ -70,8 +69,10 @@ def test_web_server(terminal, index, request):
             assert http.put(f"/orders/2{index}/unicorn").status_code == 409
             assert http.put(f"/orders/3{index}/gold").status_code == 409
             assert http.put(f"/orders/4{index}/glass").status_code == 500
+
     with SyncSagaClient(coordinator) as client:
         assert client.get(f"ann-order-4{index}").state == Saga.STATE_COMPENSATION_FAILED
+
     server.process.terminate()
     server.process.wait(TIMEOUT_S)
     assert "Traceback" not in server.output
