@@ -1,1 +1,1 @@
-"""The rules of the barrier and the outbox, without SQL. The SQLAlchemy and Django packages implement their ports."""
+"""The rules and the SQL of the barrier and the outbox. The SQLAlchemy and Django packages implement their ports."""
