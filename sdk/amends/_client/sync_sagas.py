@@ -85,7 +85,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
     ) -> Res:
         """Run a step at its participant and return the response.
 
-            price = saga.call("reserve", reserve(Item("tea")))
+            price = saga.call("reserve", reserve("tea"))
 
         The same name and request return the recorded result without a second call. Interrupting the wait does not
         cancel the step; repeat the call to get its result. For the order of a rollback, the step depends on every step
@@ -96,7 +96,7 @@ class SyncDrivenSaga(SagaReferences, Generic[Driven]):
 
         Args:
             name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
-            method: A call, as in `book(BookHotel(city="Oslo"))` or `Reserve(sku="x")`.
+            method: A call, as in `book("Oslo")` or `Reserve(sku="x")`.
             request: The request, if `method` is a bare step or `method()`. Prefer a call.
             compensation: As for `Saga.step`. `False` declares an effect that may stay, such as a reminder.
             lookup: As for `Saga.step`.

@@ -50,8 +50,8 @@ async def embedded(
 ) -> AsyncGenerator[SagaClient]:
     """Run a coordinator and your services on the current event loop, and yield a client for them.
 
-        async with amends.embedded("sqlite:///sagas.db", services=[hotels], name="trips") as client:
-            outcome = await client.run(trip, Trip("Rome"))
+        async with amends.embedded("sqlite:///sagas.db", services=[theatre], name="theatre") as client:
+            outcome = await client.run(buy("B2", "debit"))
 
     Entering creates or upgrades the ledger and resumes its sagas. The ledger holds their definitions, so the process
     needs only the services. If the database role may not create tables, run `amends migrate` with another role first.
@@ -115,7 +115,7 @@ def embedded_sync(
 ) -> SyncSagaClient:
     """Run a coordinator and your services on a background thread, and return a blocking client for them.
 
-        sagas = amends.embedded_sync("postgresql://db/trips", services=[hotels], name="trips")
+        sagas = amends.embedded_sync("postgresql://db/theatre", services=[theatre], name="theatre")
 
     It has the arguments and errors of `embedded`. Call it once in each process, after any fork. The coordinator stops
     when you close the client, leave its `with` block, or the program ends. So do not use gunicorn's `--preload`, and

@@ -32,3 +32,7 @@ from amends.adk._run import NotInSagaError, current_saga
 from amends.adk._sequence import SagaSequence
 
 __all__ = ["NotInSagaError", "SagaSequence", "current_saga", "saga_stage", "saga_tool"]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -1,7 +1,14 @@
 """Run a participant's work once per idempotency key, and never after its compensation. Needs the `barrier` extra.
 
-For database work, a Python step uses `@service.transaction`, which opens the barrier itself. A gRPC servicer opens
-it with these functions:
+For database work, a Python step uses `@service.transaction`, which opens the barrier itself:
+
+    theatre = Service("theatre.BoxOffice", barrier=sessions)
+
+    @theatre.transaction
+    def hold(session: Session, seat: str) -> None:
+        session.add(Hold(seat=seat))
+
+A gRPC servicer opens it with these functions:
 
     from amends import barrier
 
@@ -46,3 +53,7 @@ __all__ = [
     "purge",
     "transaction",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -1,9 +1,15 @@
 """The barrier and transactional saga starts on the Django ORM. Needs the `django` extra.
 
-    shop = Service(name, barrier=amends.django.Database())
-    @shop.transaction                             # a step on the ORM; a gRPC servicer uses `atomic` and `lookup`
-    with amends.django.effect() as effect: ...    # a side effect outside the database
-    amends.django.start_saga(checkout, cart)      # inside transaction.atomic()
+    theatre = Service("theatre.BoxOffice", barrier=amends.django.Database())
+
+    @theatre.transaction
+    def hold(seat: str) -> None:
+        Hold.objects.create(seat=seat)
+
+    with transaction.atomic():
+        amends.django.start_saga(buy("B2", "debit"))
+
+A side effect outside the database goes in an `effect` block. A gRPC servicer uses `atomic` and `lookup`.
 
 Add `"amends.django"` to `INSTALLED_APPS`, and run `manage.py migrate`.
 
@@ -66,3 +72,7 @@ __all__ = [
     "purge",
     "start_saga",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

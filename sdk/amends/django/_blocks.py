@@ -139,7 +139,7 @@ class EffectBlock(_Reusable):
 def atomic(using: Callable[P, T], /) -> Callable[P, T]: ...
 @overload
 def atomic(using: str | None = None, *, unguarded: Collection[str] = ()) -> Atomic: ...
-def atomic(using: Any = None, *, unguarded: Collection[str] = ()) -> Any:
+def atomic(using: str | Callable[..., Any] | None = None, *, unguarded: Collection[str] = ()) -> Any:
     """Run an action's or compensation's ORM work once per key, however calls are repeated or reordered.
 
         with amends.django.atomic():  # or as a decorator, directly on the handler

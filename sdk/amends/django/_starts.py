@@ -53,7 +53,7 @@ def start_saga(
 
         with transaction.atomic():
             order = Order.objects.create(...)
-            amends.django.start_saga(checkout, cart, saga_id=f"order-{order.pk}")
+            amends.django.start_saga(checkout(order.pk), saga_id=f"order-{order.pk}")
 
     This inserts an outbox row, which a `Relay` delivers after the commit. Rolling back an enclosing savepoint discards
     it. In `effect`, the start commits with the step's result. See `SagaClient.start` for the other arguments.

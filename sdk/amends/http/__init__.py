@@ -52,3 +52,7 @@ from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.http._send import send
 
 __all__ = ["HttpOutcomeUnknownError", "HttpRejected", "SendOptions", "send"]
+
+
+def __dir__() -> list[str]:
+    return __all__

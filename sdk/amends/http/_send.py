@@ -63,7 +63,12 @@ def send(
 ) -> Coroutine[Any, Any, ResponseT]: ...
 @overload
 def send(client: ClientLike[ResponseT], method: str, url: str, **options: Unpack[SendOptions]) -> ResponseT: ...
-def send(client: Any, method: str, url: httpx.URL | str, **options: Unpack[SendOptions]) -> Any:
+def send(
+    client: httpx.AsyncClient | httpx.Client | AsyncClientLike[Any] | ClientLike[Any],
+    method: str,
+    url: httpx.URL | str,
+    **options: Unpack[SendOptions],
+) -> Any:
     """Send one request with the step's idempotency key, deadline and trace context. Await it for an `AsyncClient`.
 
     The request is sent at most once, and no redirect is followed. Let the exceptions propagate: each reports its
@@ -98,7 +103,7 @@ def send(client: Any, method: str, url: httpx.URL | str, **options: Unpack[SendO
     """
     _check_client(client)
     check(method, options)
-    sending = _Call(client, method.upper(), url, options).run()
+    sending = _Call(cast("Any", client), method.upper(), url, options).run()
     return sending if isinstance(client, classes("AsyncClient")) else run_sync(sending)
 
 

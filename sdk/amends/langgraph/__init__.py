@@ -19,3 +19,7 @@ from amends.langgraph._saga import current_saga, current_sync_saga
 from amends.langgraph._thread import GraphRunError
 
 __all__ = ["GraphRun", "GraphRunError", "current_saga", "current_sync_saga", "run_graph"]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -39,3 +39,7 @@ __all__ = [
     "publish",
     "start_saga",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -189,3 +189,7 @@ def _connector(servers: str | Sequence[str]) -> Connect:
 
 async def _log_error(problem: Exception) -> None:
     log.debug("NATS: %s", problem)
+
+
+def __dir__() -> list[str]:
+    return ["NatsPublisher"]

@@ -48,3 +48,7 @@ __all__ = [
     "service_handler",
     "step_context",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -146,4 +146,4 @@ if not TYPE_CHECKING:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name, obj=import_module(__name__))
 
     def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
+        return __all__
