@@ -5,13 +5,13 @@ MAKEFLAGS += --no-print-directory
 SHELL := /bin/sh
 
 # The first Python from 3.11 to 3.$(1) among $(2) and the usual names, or else python3.
-find-python = $(shell for python in $(2) python3 python3.14 python3.13 python3.12 python3.11; do \
+find-python = $(shell for python in $(2) python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
 	$$python -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, $(1)))' 2>/dev/null && echo $$python && exit; \
 	done; echo python3)
 # A given PYTHON replaces an environment of another version. Otherwise a working environment keeps its Python.
 SELECTED := $(if $(PYTHON),selected-python)
-PYTHON ?= $(or $(if $(wildcard .venv/.*ready),$(realpath .venv/bin/python)),$(call find-python,14))
-# The code generator (requirements/proto.in) has no wheel for Python 3.14.
+PYTHON ?= $(or $(if $(wildcard .venv/.*ready),$(realpath .venv/bin/python)),$(call find-python,15))
+# The code generator (requirements/proto.in) has no wheel for Python 3.14 or newer.
 PROTO_PYTHON = $(call find-python,13,$(PYTHON))
 
 VENV := .venv

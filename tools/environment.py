@@ -17,7 +17,7 @@ import venv
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parent.parent
-NEWEST_LOCKED_PYTHON = (3, 14)
+NEWEST_LOCKED_PYTHON = (3, 15)
 NO_WHEEL = re.compile(r"No matching distribution found for ([\w.-]+)")
 
 

@@ -21,9 +21,9 @@ EXTRAS: list[str] = list(PROJECT["optional-dependencies"])
 OLDEST_POSTGRES = "12"
 OLDEST_SQLITE = "3.32"
 INHERITED = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHONPATH", "AMENDS_"))}
-ENDS = {"oldest": ("3.11", "lowest-direct"), "newest": ("3.14", "highest")}
+ENDS = {"oldest": ("3.11", "lowest-direct"), "newest": ("3.15", "highest")}
 """The Python version and uv's resolution strategy at each end of the supported range."""
-PYTHONS = {f"py3{minor}": (f"3.{minor}", "highest") for minor in (11, 12, 13, 14)}
+PYTHONS = {f"py3{minor}": (f"3.{minor}", "highest") for minor in (11, 12, 13, 14, 15)}
 """Each of these runs the tests with the oldest SQLite, and without PostgreSQL."""
 
 TESTED_EXTRAS = ("coordinator", "cli", "console", "barrier", "django", "http", "prometheus")

@@ -41,6 +41,8 @@ _MUTATORS = _MUTATING_FUNCTIONS | frozenset({
     "add", "append", "clear", "difference_update", "discard", "extend", "insert", "intersection_update", "pop",
     "popitem", "remove", "reverse", "setdefault", "sort", "symmetric_difference_update", "update",
 })  # fmt: skip
+# Python 3.15 loads None, True, False, -1 and "" as common constants. Counting those of 3.14 would change its digests.
+_CONSTANT_OPCODES = ("LOAD_CONST", "LOAD_SMALL_INT", *(["LOAD_COMMON_CONSTANT"] if sys.version_info >= (3, 15) else []))
 _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _STATEFUL_OPCODES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME")
 _IMPLICIT_METHODS = frozenset({"__init__", "__call__", "__enter__", "__aenter__"})
@@ -244,7 +246,7 @@ def _bytecode_outline(instructions: list[dis.Instruction]) -> str:
     branches: list[str] = []
     for instruction in instructions:
         opname = instruction.opname
-        if opname in ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP"):
+        if opname in (*_CONSTANT_OPCODES, "COMPARE_OP"):
             constants.append(instruction.argval)
         elif opname in ("BINARY_OP", "CONTAINS_OP", "IS_OP"):
             operators.append((opname, instruction.arg))
@@ -446,7 +448,7 @@ def _mutates(instructions: list[dis.Instruction], *, is_method: bool) -> bool:
             return True
         if instruction.opname in _MUTATING_OPCODES:
             end = index - 1  # A simple key takes one instruction.
-            if not instructions[end].opname.startswith(("LOAD_CONST", "LOAD_FAST", "LOAD_SMALL_INT")):
+            if not instructions[end].opname.startswith(("LOAD_FAST", *_CONSTANT_OPCODES)):
                 return True
         elif _is_attribute(instruction) and instruction.argval in _MUTATORS:
             end = index
@@ -481,7 +483,7 @@ def _makes_value(instruction: dis.Instruction) -> bool:
     # Since Python 3.14, a subscript is a binary operator.
     if instruction.opname == "BINARY_OP" and instruction.argrepr == "[]":
         return False
-    makers = ("LOAD_CONST", "LOAD_SMALL_INT", "BUILD_", "LIST_", "CALL", "BINARY_OP")
+    makers = (*_CONSTANT_OPCODES, "BUILD_", "LIST_", "CALL", "BINARY_OP")
     return instruction.opname.startswith(makers) and not _is_augmented(instruction)
 
 

@@ -216,9 +216,10 @@ def _wait_at(code: CodeType, offset: int) -> _Wait:
             method = instruction.argrepr if instruction.opname == "LOAD_SPECIAL" else instruction.argval
             wait = _BLOCKING_METHODS.get(method, _Wait.OTHER)
             return _Wait.TIMED if has_timeout and wait is not _Wait.OTHER else wait
-        if instruction.opname == "LOAD_CONST" and (instruction.argval is True or isinstance(instruction.argval, tuple)):
+        is_constant = instruction.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
+        if is_constant and (instruction.argval is True or isinstance(instruction.argval, tuple)):
             continue  # block=True, or the names of keyword arguments
-        if instruction.opname.startswith(("LOAD_FAST", "LOAD_CONST", "LOAD_SMALL_INT")):
+        if is_constant or instruction.opname.startswith("LOAD_FAST"):
             has_timeout = True
         elif instruction.opname not in _CALL_PARTS:
             break

@@ -1,5 +1,6 @@
-"""An unchanged class has the same validator digest on every Python. `make test-matrix` runs this on two versions."""
+"""Code that reads bytecode gives the same answers on every Python. `make test-matrix` runs this on each version."""
 
+import dis
 from dataclasses import dataclass, make_dataclass
 from runpy import run_path
 
@@ -8,7 +9,9 @@ from pydantic import BaseModel, Field, field_validator, model_validator
 
 from amends import UnreadablePayloadError
 from amends._definition.payloads import Reading, from_message, message_class, to_message
+from amends._inference.code_analysis import only_checks
 from amends._shared.payloads.marks import marks_of
+from amends.testing._runtime.external_work import _Wait, _wait_at
 
 pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
 
@@ -99,3 +102,31 @@ def test_source_that_changed_after_import_does_not_stand_for_the_running_code(tm
     message = message_class(stricter).FromString(to_message(running, running(7)).SerializeToString())
     with pytest.raises(UnreadablePayloadError, match="invalid"):
         from_message(stricter, message, Reading.ACTION)
+
+
+def test_digest_without_source_tells_common_constants_apart(tmp_path):
+    first = load(tmp_path / "a.py", "if self.amount == -1: raise ValueError")
+    second = load(tmp_path / "b.py", "if self.amount == False: raise ValueError")
+    (tmp_path / "a.py").write_text("")
+    (tmp_path / "b.py").write_text("")
+
+    assert digest(first(1)) != digest(second(1))
+
+
+def test_validator_that_extends_an_empty_string_only_checks():
+    def check(value):
+        problems = ""
+        if value < 0:
+            problems += "negative"
+        if problems:
+            raise ValueError(problems)
+        return value
+
+    assert only_checks(check)
+
+
+def test_virtual_time_recognizes_a_queue_read_with_block_true():
+    code = (lambda queue: queue.get(block=True)).__code__
+    call = next(instruction for instruction in dis.get_instructions(code) if instruction.opname.startswith("CALL"))
+
+    assert _wait_at(code, call.offset) is _Wait.QUEUE
