@@ -379,9 +379,12 @@ async def test_a_sleep_ends_at_an_offset_datetime(rehearsal, depot):
 
 
 @pytest.mark.parametrize("year", [2030, 2100])
-@with_depot
-async def test_a_rehearsal_says_why_it_skipped_a_sleep(rehearsal, depot, caplog, year):
-    await rehearsal.run(reminder, Reminder(datetime(year, 1, 1, 0, 1, tzinfo=UTC), MINUTE))
+def test_a_rehearsal_says_why_it_skipped_a_sleep(caplog, year):
+    @with_depot
+    async def scenario(rehearsal, depot):
+        await rehearsal.run(reminder, Reminder(datetime(year, 1, 1, 0, 1, tzinfo=UTC), MINUTE))
+
+    scenario()  # A rehearsal logs this warning when it closes.
 
     warnings = [each.getMessage() for each in caplog.records if each.name == "amends.testing"]
     assert len(warnings) == (year < 2100)
