@@ -103,6 +103,17 @@ def test_backoff_is_as_short_as_usual_before_a_deadline(saga, options):
     assert len(outage.times_s) < 400
 
 
+def test_grandchild_resumes_before_the_deadline_of_its_grandparent():
+    """Only the grandparent has a near deadline, and a backoff of a minute would miss it."""
+    grandparent = parent_of(parent_of(declared(DAY), DAY), HOUR)
+    outage = Outage(HOUR - timedelta(seconds=10))
+
+    end = outage.rehearse(grandparent)
+
+    assert isinstance(end, Committed)
+    assert outage.times_s[-1] < HOUR.total_seconds()
+
+
 def test_saga_resumes_within_a_minute_after_a_long_outage():
     outage = Outage(8 * HOUR, DOWN)
     assert isinstance(outage.rehearse(declared(DAY)), Committed)
