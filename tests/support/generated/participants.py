@@ -131,8 +131,11 @@ class Database:
     """
 
     def __init__(self, participant, now, path=None):
-        self.participant, self.now, self.upgraded = participant, now, False
-        self.second_instance, self.epoch_s = set(), 0
+        self.participant = participant
+        self.now = now
+        self.upgraded = False
+        self.second_instance = set()
+        self.epoch_s = 0
 
         if path is None:
             self.engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
@@ -147,7 +150,8 @@ class Database:
             connection.exec_driver_sql("CREATE INDEX IF NOT EXISTS row_step ON row (saga_id, step)")
 
     def clear(self):
-        self.upgraded, self.second_instance = False, set()
+        self.upgraded = False
+        self.second_instance = set()
         with self.transaction() as connection:
             for table in ("row", *barrier.TABLES.tables):
                 connection.exec_driver_sql(f"DELETE FROM {table}")
@@ -187,7 +191,10 @@ class Account:
     """The rows of one step of one saga."""
 
     def __init__(self, database, connection, saga_id, step):
-        self._database, self._connection, self._saga_id, self._step = database, connection, saga_id, step
+        self._database = database
+        self._connection = connection
+        self._saga_id = saga_id
+        self._step = step
 
     def rows(self, *kinds):
         select = "SELECT * FROM row WHERE saga_id = ? AND step = ? ORDER BY rowid"
@@ -212,7 +219,9 @@ class Handlers:
     """The work behind one service."""
 
     def __init__(self, database, guard, receipt=Receipt):
-        self._database, self._guard, self._receipt = database, guard, receipt
+        self._database = database
+        self._guard = guard
+        self._receipt = receipt
         self._seen = ContextVar("seen", default=None)
 
     def sessions(self):
@@ -234,7 +243,8 @@ class Handlers:
             return self._reply(work.script, receipt)
 
     def undo(self, undo, *, has_response, session=None, needs_ticket=False):
-        call, script = self._arrive(undo.script, undo.action_key, undo.item), undo.script
+        call = self._arrive(undo.script, undo.action_key, undo.item)
+        script = undo.script
         behavior = script.undo_behavior if call.attempt <= script.undo_attempts else ""
 
         with self._guarded(session) as (connection, effect):
@@ -282,13 +292,15 @@ class Handlers:
             raise Rejected("no such action", code=grpc.StatusCode.NOT_FOUND)
 
     def read(self, work):
-        call, script = self._arrive(work.script), work.script
+        call = self._arrive(work.script)
+        script = work.script
         behavior = script.behavior_at(call.attempt, call.saga_id)
         with self._guarded() if self._guard == "barrier" else nullcontext():
             _refuse(behavior)
             if behavior == "fail":
                 raise RuntimeError("the query failed")
-            ticket, done = f"{call.saga_id}/{call.step}#1", call.attempt >= script.polls
+            ticket = f"{call.saga_id}/{call.step}#1"
+            done = call.attempt >= script.polls
             return Receipt(ticket, declined=behavior == "decline", done=done, lines=work.values)
 
     def page(self, page):
@@ -383,7 +395,8 @@ def _refuse(behavior, *, sealed=False):
     if behavior == "reject":
         raise Rejected("as scripted", reason="SCRIPTED", sealed=sealed, metadata={"step": current_step().step})
     if behavior == "try_later":
-        raise TryLater("as scripted", retry_after=timedelta(milliseconds=300))
+        polling = current_step().step.startswith(("b", "d"))  # It must change no outcome, so the oracle ignores it.
+        raise TryLater("as scripted", retry_after=timedelta(milliseconds=300), polling=polling)
 
 
 async def send_refused_request(**options):
@@ -406,7 +419,8 @@ SERVICE_OPTIONS = {
 }
 """The other services declare nothing, so their steps state the guarantee."""
 
-LOW_LIMITS, LIMITED_CALL_S = {"concurrency": 1, "rate": 4}, 0.3
+LOW_LIMITS = {"concurrency": 1, "rate": 4}
+LIMITED_CALL_S = 0.3
 
 
 def _declarations(database, guard, handlers):

@@ -245,7 +245,7 @@ def _fail_as_scripted(task, kind):
     if (kind, task.flaw) in (("do", "broken"), ("undo", "stuck")):
         raise RuntimeError("as scripted")
     if (kind, task.flaw) == ("do", "busy"):
-        raise TryLater("as scripted")
+        raise TryLater("as scripted", polling=task.value % 2 == 0)
 
 
 def _answer(task):
