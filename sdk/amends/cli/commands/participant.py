@@ -132,7 +132,7 @@ def queues(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
-    """Show failing steps and saga functions, and queued, held and retried calls.
+    """Show failing steps and functions, and the calls that wait.
 
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
     Both are measured only while calls wait for a slot. Retries are counted in the 10,000 sagas that are due next.
