@@ -19,6 +19,7 @@ _BY_STATUS = {
     (OUTCOME_UNKNOWN, "DEADLINE_EXCEEDED"): "timed out",
     (OUTCOME_UNKNOWN, "UNAVAILABLE"): "unavailable",
     (OUTCOME_UNKNOWN, "CANCELLED"): "cancelled",
+    (OUTCOME_UNKNOWN, "ABORTED"): "blocked by another call",
     (OUTCOME_UNKNOWN, "OK"): "unusable response",
     (OUTCOME_UNKNOWN, ""): "no answer",
     (OUTCOME_NOT_SENT, "UNAVAILABLE"): "asked to try later",

@@ -8,8 +8,9 @@ import httpx
 import pytest
 
 from amends import Rejected, Retry, RunningSaga
-from amends._operator.diagnosis import assumptions, attempt_text
+from amends._operator.diagnosis import assumptions, attempt_text, failure_text
 from amends.http import send
+from amends.v1.saga_pb2 import OUTCOME_UNKNOWN
 from tests.sdk.functions.shop import SECOND, Item
 from tests.support.virtual_time import on_virtual_time
 
@@ -136,3 +137,7 @@ async def test_step_that_hangs_has_timed_out_and_is_named_as_unproven(shop):
     ((title, text),) = assumptions(saga)
     assert title == "unproven at step charge"
     assert "Check in the service that no effect remains" in text
+
+
+def test_retry_that_waited_for_a_hanging_attempt_is_called_blocked():
+    assert failure_text(OUTCOME_UNKNOWN, "ABORTED", error="") == "blocked by another call"
