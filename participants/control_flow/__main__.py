@@ -33,11 +33,15 @@ class Scenario:
             for step, message in self.signals.items():
                 await handle.signal(step, message)
             end = await handle.wait()
+
             if isinstance(end, Committed):
-                outcome, text = "committed", "committed" + "".join(f", {step} failed" for step in end.failed_steps)
+                outcome = "committed"
+                text = "committed" + "".join(f", {step} failed" for step in end.failed_steps)
             else:
-                outcome, text = end.reason, f"rolled back, {end.failure}"
+                outcome = end.reason
+                text = f"rolled back, {end.failure}"
             print(f"{self.saga.name}, {self.title}: {text}\n  effects: {effects(end.saga_id) or 'none'}")
+
             try:
                 await world.check(end)
             except AssertionError as error:

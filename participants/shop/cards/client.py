@@ -28,7 +28,8 @@ class CardRefusedError(Exception):
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 class CardsUnknownError(Exception):
@@ -140,7 +141,8 @@ class Http:
     """An HTTP/1.1 transport to HOST:PORT, with one connection per request."""
 
     def __init__(self, address: str, *, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
-        self._address, self._timeout_s = address, timeout_s
+        self._address = address
+        self._timeout_s = timeout_s
 
     async def get(self, path: str) -> Reply:
         """See `CardTransport`."""
@@ -187,7 +189,8 @@ async def _read_reply(reader: asyncio.StreamReader) -> Reply:
 
 def _read(reply: Reply, name: str) -> str:
     """Return a field of a successful reply, or raise the reply's error."""
-    code, message = str(reply.fields.get("code", "")), str(reply.fields.get("message", ""))
+    code = str(reply.fields.get("code", ""))
+    message = str(reply.fields.get("message", ""))
     # An error without a code comes from a proxy, so it proves nothing about the key.
     if reply.status in REFUSALS and code not in {"", "key_reused"}:
         raise CardRefusedError(code, message)

@@ -53,7 +53,8 @@ class CardProvider:
     """Handles requests from any transport, declining amounts above the card limit. Thread-safe."""
 
     def __init__(self, database: CardDatabase, *, card_limit_minor_units: int = CARD_LIMIT_MINOR_UNITS) -> None:
-        self._database, self._card_limit = database, card_limit_minor_units
+        self._database = database
+        self._card_limit = card_limit_minor_units
         self._operations = {
             "authorizations": self._authorize,
             "voids": _void,
@@ -113,7 +114,8 @@ def _done(fields: Fields, *, effect_made: bool = True) -> Reply:
 
 def _void(connection: Connection, fields: Fields, _: str) -> Reply:
     """By `authorization_id`, or else by `authorization_key`."""
-    by_id, by_key = _text(fields, "authorization_id"), _text(fields, "authorization_key")
+    by_id = _text(fields, "authorization_id")
+    by_key = _text(fields, "authorization_key")
     if not by_id and not by_key:
         raise RefusedError(400, "bad_request", "say which authorization_id or authorization_key to void")
     row = connection.execute(
@@ -135,7 +137,8 @@ def _void(connection: Connection, fields: Fields, _: str) -> Reply:
 
 
 def _capture(connection: Connection, fields: Fields, _: str) -> Reply:
-    authorization_id, charge_id = _text(fields, "authorization_id"), new_id("charge")
+    authorization_id = _text(fields, "authorization_id")
+    charge_id = new_id("charge")
     taken = connection.execute(
         "UPDATE authorization SET state = ? WHERE authorization_id = ? AND state = ?",
         [CAPTURED, authorization_id, STANDING],
@@ -147,7 +150,8 @@ def _capture(connection: Connection, fields: Fields, _: str) -> Reply:
 
 
 def _refund(connection: Connection, fields: Fields, _: str) -> Reply:
-    charge_id, refund_id = _text(fields, "charge_id"), new_id("refund")
+    charge_id = _text(fields, "charge_id")
+    refund_id = new_id("refund")
     known = connection.execute("SELECT 1 FROM charge WHERE charge_id = ?", [charge_id]).fetchone()
     if known is None:
         raise RefusedError(409, "not_charged", f"there is no charge {charge_id!r}")

@@ -32,7 +32,8 @@ class CardServer(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(self, provider: CardProvider, faults: PlantedFaults, *, port: int = 0) -> None:
-        self.provider, self.faults = provider, faults
+        self.provider = provider
+        self.faults = faults
         super().__init__(("127.0.0.1", port), _Requests)
 
     @property
@@ -55,7 +56,8 @@ class _Requests(BaseHTTPRequestHandler):
         return self._send(_refused(404, "no_such_thing", f"there is nothing to get at {self.path}"))
 
     def do_POST(self) -> None:
-        server, what = cast("CardServer", self.server), self.path.removeprefix("/")
+        server = cast("CardServer", self.server)
+        what = self.path.removeprefix("/")
         fields = self._fields()
         if fields is None:
             return self._send(_refused(400, "bad_request", f"send a JSON object of at most {BODY_LIMIT_BYTES} bytes"))

@@ -148,7 +148,9 @@ class _JournalingContext:
     """A servicer context that records an error status before sending it."""
 
     def __init__(self, context: grpc.aio.ServicerContext[Any, Any], journal: Journal, entry: EntryId) -> None:
-        self._context, self._journal, self._entry = context, journal, entry
+        self._context = context
+        self._journal = journal
+        self._entry = entry
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)

@@ -73,7 +73,8 @@ async def hosted(name: str, service: HostedService, config: HostConfig) -> Async
     database = open_database(database_path(config.data, name), service.tables)
     try:
         service.prepare(database.engine)
-        credentials, caller = Credentials.from_env(), os.environ.get("AMENDS_COORDINATOR_NAME")
+        credentials = Credentials.from_env()
+        caller = os.environ.get("AMENDS_COORDINATOR_NAME")
         interceptors = (
             *([RequireCaller(caller)] if caller else []),
             Journal(database.engine),

@@ -40,7 +40,8 @@ class Payments(PaymentsServiceServicer):
     """Implements `shop.payments.v1.PaymentsService`."""
 
     def __init__(self, sessions: async_sessionmaker[AsyncSession], cards: CardClient) -> None:
-        self._sessions, self._cards = sessions, cards
+        self._sessions = sessions
+        self._cards = cards
 
     async def Authorize(
         self,
