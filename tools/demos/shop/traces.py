@@ -25,11 +25,11 @@ from amends.cli.render import show
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import RetryDeadLetterRequest, TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from shop.basket import add, basket, baskets, bugs, checkout, delivered
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.place_orders import order_of
 from shop.saga import Reserve
 from tools.demos.shop import jaeger
+from tools.demos.shop.basket import add, basket, baskets, bugs, checkout, delivered
 from tools.demos.shop.otlp import SpanCollector, serve
 from tools.demos.shop.play import ENDED, SAGA_TIMEOUT_S, play
 from tools.demos.shop.stage import fresh_stage
@@ -71,7 +71,7 @@ BASKET_STORY = (
     "amends_run/action failed",
     "ship/action succeeded",
     "point of no return",
-    "wait for cancel (dropped)",
+    "wait for feedback (dropped)",
     "sleep transit_3",
     "step delivered-queued-1",
     "saga basket",

@@ -1,4 +1,7 @@
-"""A saga function on the shop's protobuf services: a customer fills a basket, and the order ships."""
+"""The trace demo's fixture: a saga function with planted failures, so that one trace has every kind of span.
+
+It is no example to copy. `participants/shop/checkout.py` is one.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from datetime import timedelta
 
-from amends import Rejected, Retry, RunningSaga, Service, Signal, StepFailed
+from amends import Retry, RunningSaga, Service, Signal, StepFailed
 from shop.money.v1.money_pb2 import Money
 from shop.orders.v1.orders_pb2 import PlaceOrder
 from shop.saga import Authorize, Capture, CreateOrder, Reserve, Send, Ship, Void
@@ -23,16 +26,16 @@ baskets = Service("shop.Baskets", barrier=False)
 add = Signal("add", str, reply=None)
 checkout = Signal("checkout")
 coupon = Signal("coupon")
-cancel = Signal("cancel")
+feedback = Signal("feedback")
 delivered = Signal("delivered")
 
 bugs: list[Exception] = []
 """Each of these fails one run, as a bad release would."""
 
 
-@baskets.saga(timeout=timedelta(minutes=5), signals=[add, checkout, coupon, cancel, delivered])
+@baskets.saga(timeout=timedelta(minutes=5), signals=[add, checkout, coupon, feedback, delivered])
 async def basket(saga: RunningSaga, wanted: PlaceOrder) -> None:
-    cancellation = asyncio.create_task(_obey_cancellation(saga))
+    unanswered = asyncio.create_task(saga.receive(feedback))  # The trace shows this wait as dropped.
     order = await saga.call(
         CreateOrder(customer_id=wanted.customer_id, sku=wanted.sku, quantity=wanted.quantity, total=wanted.total)
     )
@@ -49,18 +52,13 @@ async def basket(saga: RunningSaga, wanted: PlaceOrder) -> None:
     if bugs:
         raise bugs.pop()
     await saga.pivot(Ship(order_id=order.order_id, reservation_id=reservation.reservation_id, country=wanted.country))
-    cancellation.cancel()
+    unanswered.cancel()
     await saga.retriable(Capture(authorization_id=payment.authorization_id))
 
     for template in ("shipped", "at_the_depot", "out_for_delivery"):
         await saga.sleep("transit", MOMENT)
         await saga.retriable(Send(email=wanted.email, template=template, order_id=order.order_id))
     await saga.receive(delivered)
-
-
-async def _obey_cancellation(saga: RunningSaga) -> None:
-    await saga.receive(cancel)
-    raise Rejected("the customer has cancelled", reason="CANCELLED")
 
 
 async def _take_additions(saga: RunningSaga) -> None:
