@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 
 from sqlalchemy import func, select, update
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
@@ -32,14 +31,6 @@ class Entry(Base):
     saga_id: Mapped[str]
     cents: Mapped[int]
     balance: Mapped[int]
-
-
-@dataclass
-class Amount:
-    """The input of a withdrawal."""
-
-    account: str
-    cents: int
 
 
 sessions = async_sessionmaker()

@@ -14,6 +14,7 @@ from sqlalchemy.exc import IntegrityError
 import amends
 from wallet import accounts, payments, sagas, settings
 
+SERVICES = [accounts.service, payments.service, sagas.service]
 OPENING_CENTS = 10_000
 STATUS_OF_ERROR = {
     amends.SagaNotFoundError: 404,
@@ -27,7 +28,7 @@ STATUS_OF_ERROR = {
 async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, amends.SagaClient]]:
     async with (
         accounts.connect(settings.DATABASE_URL),
-        amends.embedded(settings.LEDGER_URL, services=[accounts.service, payments.service], name="wallet") as client,
+        amends.embedded(settings.LEDGER_URL, services=SERVICES, name="wallet") as client,
     ):
         yield {"client": client}
 
@@ -91,8 +92,8 @@ async def get_balance(account: AccountName) -> dict[str, int]:
 async def put_transfer(
     client: Client, account: AccountName, number: int, *, target: Text, cents: Cents, card: Text, wait: bool = True
 ) -> JSONResponse:
-    transfer = sagas.Transfer(account, target, cents, card)
-    saga = await client.start(sagas.transfer, transfer, saga_id=f"transfer-{account}-{number}")
+    transfer = sagas.transfer(account, target, cents, card)
+    saga = await client.start(transfer, saga_id=f"transfer-{account}-{number}")
     return await outcome(saga, wait=wait)
 
 
@@ -100,8 +101,8 @@ async def put_transfer(
 async def put_payout(
     client: Client, account: AccountName, number: int, *, iban: Text, cents: Cents, wait: bool = True
 ) -> JSONResponse:
-    payout = sagas.Payout(account, iban, cents)
-    saga = await client.start(sagas.payout, payout, saga_id=f"payout-{account}-{number}")
+    payout = sagas.payout(account, iban, cents)
+    saga = await client.start(payout, saga_id=f"payout-{account}-{number}")
     return await outcome(saga, wait=wait)
 
 
@@ -112,14 +113,11 @@ async def on_payout_event(
     """Pass an event to its saga. The provider repeats each event until it gets a 2xx status."""
     if not compare_digest(webhook_secret.encode(), settings.WEBHOOK_SECRET.encode()):
         raise HTTPException(401)
+
     try:
-        await client.signal(event.reference, sagas.settlement, event, raise_if_ignored=True)
-    except amends.SignalIgnoredError:
-        # The saga only counts such events, so only this log can show a status that `until=` should have expected.
-        if event.status != "pending":
-            logger.warning("payout %s got the unknown status %r", event.reference, event.status)
-    except (amends.SignalNotExpectedError, amends.SignalConflictError) as error:
-        # No repeat can succeed: the saga has timed out, or it has another answer.
+        await client.signal(event.reference, sagas.settlement, event, event_id=event.id, raise_if_ignored=True)
+    except amends.SignalNotExpectedError as error:
+        # No repeat can succeed, because the saga no longer waits.
         logger.warning("payout %s refused the status %r: %s", event.reference, event.status, error)
         return {"accepted": False}
     return {"accepted": True}

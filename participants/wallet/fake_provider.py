@@ -131,7 +131,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 def notify(wallet_url: str, reference: str, status: str) -> None:
     """Repeat a webhook until the wallet acknowledges it."""
-    event = {"reference": reference, "status": status}
+    event = {"id": f"event-{status}", "reference": reference, "status": status}
     headers = {"Webhook-Secret": settings.WEBHOOK_SECRET}
     while True:
         try:

@@ -1,70 +1,65 @@
-"""The wallet's sagas: a transfer to another account, and a payout to a bank."""
+"""The wallet's saga functions: a transfer to another account, and a payout to a bank."""
 
 from dataclasses import dataclass
 from datetime import timedelta
 
-from amends import CompensationFailurePolicy, Retry, Saga, is_one_of
-from wallet.accounts import Amount, credit, debit, refund
+from amends import CompensationFailurePolicy, Rejected, Retry, RunningSaga, Service, Signal
+from wallet.accounts import credit, debit, refund
 from wallet.payments import charge, pay_out
 
 FEE_CENTS = 25
 
-
-@dataclass
-class Transfer:
-    source: str
-    target: str
-    cents: int
-    card: str
+service = Service("wallet.Sagas")
 
 
-@dataclass
-class Payout:
-    account: str
-    iban: str
-    cents: int
+# HALT refunds the sender only after the credit has been taken back.
+@service.saga(timeout=timedelta(minutes=5), compensation_failure_policy=CompensationFailurePolicy.HALT)
+async def transfer(saga: RunningSaga, source: str, target: str, cents: int, card: str) -> None:
+    await saga.call(debit(source, cents))
+    await saga.call(credit(target, cents))
+    await saga.pivot(charge(card, FEE_CENTS))  # The fee cannot be undone, so it comes last.
+
+
+# A declined card takes the credit back. The lock keeps the recipient from spending that credit meanwhile.
+transfer.lock("account", transfer.input.source, transfer.input.target)
+
+
+@service.saga(timeout=timedelta(minutes=5))
+async def withdraw(saga: RunningSaga, account: str, cents: int) -> None:
+    await saga.call(debit(account, cents))
+
+
+# A saga keeps its locks until it ends, and a payout waits for the bank. So only this short child locks the account.
+withdraw.lock("account", withdraw.input.account)
 
 
 @dataclass
 class PayoutEvent:
+    id: str
     reference: str
     status: str
 
 
-# The fee cannot be undone, so it comes last, and a declined card takes the credit back. The lock keeps the recipient
-# from spending that credit meanwhile. HALT refunds the sender only after the credit has been taken back.
-transfer = Saga(
-    "transfer",
-    input=Transfer,
-    timeout=timedelta(minutes=5),
-    compensation_failure_policy=CompensationFailurePolicy.HALT,
-)
-transfer.lock("account", transfer.input.source, transfer.input.target)
-transfer.step("debit", debit(transfer.input.source, transfer.input.cents))
-transfer.step("credit", credit(transfer.input.target, transfer.input.cents))
-transfer.pivot("fee", charge(transfer.input.card, FEE_CENTS))
+settlement = Signal("settlement", PayoutEvent)
 
-# A saga keeps its locks until it ends, and a payout waits for the bank. So only this short child locks the account.
-withdrawal = Saga("withdrawal", input=Amount, timeout=timedelta(minutes=5))
-withdrawal.lock("account", withdrawal.input.account)
-withdrawal.step("debit", debit(withdrawal.input.account, withdrawal.input.cents))
 
 # HALT keeps the customer from getting a refund for a payment that could not be cancelled.
-payout = Saga("payout", input=Payout, compensation_failure_policy=CompensationFailurePolicy.HALT)
-payout.step(
-    "withdraw",
-    withdrawal.bind(Amount)(account=payout.input.account, cents=payout.input.cents),
-    compensation=refund(payout.input.account, payout.input.cents),
+@service.saga(
+    timeout=timedelta(hours=2), signals=[settlement], compensation_failure_policy=CompensationFailurePolicy.HALT
 )
-payout.step(
-    "order",
-    pay_out(payout.input.iban, payout.input.cents),
-    compensation_retry=Retry(maximum_refusal_count=1),  # "Already paid" is final, so call for an operator at once.
-)
-settlement = payout.wait_for(
-    "settlement",
-    PayoutEvent,
-    timeout=timedelta(minutes=30),
-    until=lambda event: is_one_of(event.status, "paid"),
-    rejected_if=lambda event: is_one_of(event.status, "declined"),
-)
+async def payout(saga: RunningSaga, account: str, iban: str, cents: int) -> None:
+    await saga.call(withdraw(account, cents), compensation=refund(account, cents))
+    # "Already paid" is final, so the first refusal of the compensation calls for an operator.
+    await saga.call(pay_out(iban, cents), compensation_retry=Retry(maximum_refusal_count=1))
+
+    deadline = saga.now() + timedelta(minutes=30)
+    while event := await saga.receive(settlement, deadline=deadline):
+        status = event.value.status
+        if status == "paid":
+            return
+        if status == "declined":
+            raise Rejected("the bank has declined the payout", reason="BANK_DECLINED")
+        if status != "pending":
+            saga.logger.warning("payout %s got the unknown status %r", saga.saga_id, status)
+
+    raise Rejected("the bank has not answered in time", reason="NOT_SETTLED")

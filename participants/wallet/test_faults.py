@@ -2,8 +2,8 @@
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 from unittest.mock import patch
 
 import httpx
@@ -11,35 +11,46 @@ import pytest
 from sqlalchemy import select
 from starlette.types import Receive, Scope, Send
 
-from amends import Committed, Compensated, CompensationFailed, SagaClient, Service
-from amends.testing import FaultMatrix, MatrixCase, Scenario, Webhook
+from amends import Committed, Compensated, SagaClient, Service
+from amends.testing import End, FaultMatrix, MatrixCase, Scenario, Webhook
 from wallet import accounts, payments, settings
 from wallet.accounts import Account, Entry
-from wallet.app import app
+from wallet.app import SERVICES, app
 from wallet.fake_provider import BAD_IBAN, DECLINED_CARD, FakeProvider
-from wallet.sagas import Payout, Transfer, payout, transfer
+from wallet.sagas import payout, settlement, transfer
 
-End = Committed[None] | Compensated | CompensationFailed
 OPENING_BALANCES = {"ann": 100, "bob": 0, "cy": 0}
 
 
-class World:
-    """Fresh accounts and a fresh provider, and what the sagas with these inputs may do to them."""
+class Transfer(NamedTuple):
+    source: str
+    target: str
+    cents: int
 
-    def __init__(self, inputs: Sequence[Transfer | Payout]) -> None:
-        self.inputs = inputs
+
+class Payout(NamedTuple):
+    account: str
+    cents: int
+
+
+class World:
+    """Fresh accounts and a fresh provider, and the money that each saga must move if it commits."""
+
+    def __init__(self, movements: Sequence[Transfer | Payout]) -> None:
+        self.movements = movements
         self.provider = FakeProvider()
 
     def participants(self) -> Mapping[str, Sequence[Service]]:
-        return {"wallet": [accounts.service, payments.service]}
+        return {"wallet": SERVICES}
 
     async def check(self, end: End) -> None:
         await self.check_all([end])
 
     async def check_all(self, ends: Sequence[End]) -> None:
-        committed = [request for request, end in zip(self.inputs, ends, strict=True) if isinstance(end, Committed)]
-        transfers = [request for request in committed if isinstance(request, Transfer)]
-        payouts = [request for request in committed if isinstance(request, Payout)]
+        committed = [moved for moved, end in zip(self.movements, ends, strict=True) if isinstance(end, Committed)]
+        transfers = [moved for moved in committed if isinstance(moved, Transfer)]
+        payouts = [moved for moved in committed if isinstance(moved, Payout)]
+
         expected = dict(OPENING_BALANCES)
         for sent in transfers:
             expected[sent.source] -= sent.cents
@@ -51,6 +62,7 @@ class World:
             balances = {account.name: account.cents for account in await session.scalars(select(Account))}
             overdrawn = list(await session.scalars(select(Entry.account).where(Entry.balance < 0)))
         orders = [order for order in self.provider.payouts.values() if order.status != "cancelled"]
+
         assert not overdrawn, f"overdrawn: {overdrawn}"
         assert balances == expected, f"balances: {balances}"
         assert len(self.provider.charges) == len(transfers), f"fees: {self.provider.charges}"
@@ -58,9 +70,10 @@ class World:
 
 
 @asynccontextmanager
-async def opened(*inputs: Transfer | Payout) -> AsyncGenerator[World]:
-    world = World(inputs)
+async def opened(*movements: Transfer | Payout) -> AsyncGenerator[World]:
+    world = World(movements)
     api = httpx.AsyncClient(base_url="https://provider.example", transport=httpx.MockTransport(world.provider.answer))
+
     with TemporaryDirectory() as folder, patch.object(payments, "api", api):
         async with accounts.connect(f"sqlite+aiosqlite:///{folder}/wallet.db"):
             async with accounts.sessions.begin() as session:
@@ -75,66 +88,74 @@ async def post_event(client: SagaClient, _: World, saga_id: str, status: str) ->
         # This state replaces that of the lifespan, which would start another coordinator.
         await app({**scope, "state": {"client": client}}, receive, send)
 
-    event = {"reference": saga_id, "status": status}
+    event = {"id": f"event-{status}", "reference": saga_id, "status": status}
     headers = {"Webhook-Secret": settings.WEBHOOK_SECRET}
     async with httpx.AsyncClient(base_url="http://wallet", transport=httpx.ASGITransport(app_with_client)) as http:
         response = await http.post("/webhooks/payouts", json=event, headers=headers)
     response.raise_for_status()
 
 
-ANN_PAYS_BOB = Transfer("ann", "bob", 60, card="valid")
-BOB_PAYS_CY = Transfer("bob", "cy", 60, card="valid")
-ANN_CASHES_OUT = Payout("ann", iban="valid", cents=60)
-BOB_CASHES_OUT = Payout("bob", iban="valid", cents=60)
-PAID = {"settlement": Webhook(post_event, "pending", "paid")}
-DECLINED = {"settlement": Webhook(post_event, "pending", "declined")}
+# Each event ends one `receive`. With a `Webhook` for each, the matrix notices if the handler loses either.
+PAID = [Webhook(post_event, "pending"), Webhook(post_event, "paid")]
+DECLINED = [Webhook(post_event, "pending"), Webhook(post_event, "declined")]
 
 TRANSFER = FaultMatrix(
-    transfer,
-    input=ANN_PAYS_BOB,
-    world=lambda: opened(ANN_PAYS_BOB),
+    transfer("ann", "bob", 60, card="valid"),
+    world=lambda: opened(Transfer("ann", "bob", 60)),
     scenarios=[
-        Scenario("no-funds", input=BOB_PAYS_CY, expect=Compensated),
-        Scenario("declined-card", input=replace(ANN_PAYS_BOB, card=DECLINED_CARD), expect=Compensated),
+        Scenario("no-funds", input=transfer("bob", "cy", 60, card="valid"), expect=Compensated),
+        Scenario("declined-card", input=transfer("ann", "bob", 60, card=DECLINED_CARD), expect=Compensated),
     ],
 )
+
 PAYOUT = FaultMatrix(
-    payout,
-    input=ANN_CASHES_OUT,
-    signals=PAID,
-    world=lambda: opened(ANN_CASHES_OUT),
+    payout("ann", iban="valid", cents=60),
+    signals={settlement: PAID},
+    world=lambda: opened(Payout("ann", 60)),
     scenarios=[
-        Scenario("bad-iban", input=replace(ANN_CASHES_OUT, iban=BAD_IBAN), expect=Compensated),
-        Scenario("declined", signals=DECLINED, expect=Compensated),
+        Scenario("bad-iban", input=payout("ann", iban=BAD_IBAN, cents=60), expect=Compensated),
+        Scenario("declined", signals={settlement: DECLINED}, expect=Compensated),
     ],
 )
+
 # Bob has only what Ann is sending him. Without the locks, he spends it before her transfer rolls back.
 SPENDING = FaultMatrix.concurrent(
-    transfer, inputs=[ANN_PAYS_BOB, BOB_PAYS_CY], world=lambda: opened(ANN_PAYS_BOB, BOB_PAYS_CY), name="spending"
+    [transfer("ann", "bob", 60, card="valid"), transfer("bob", "cy", 60, card="valid")],
+    world=lambda: opened(Transfer("ann", "bob", 60), Transfer("bob", "cy", 60)),
+    name="spending",
 )
+
 CASHING_OUT = FaultMatrix.concurrent(
-    [(transfer, ANN_PAYS_BOB), (payout, BOB_CASHES_OUT)],
-    signals=PAID,
-    world=lambda: opened(ANN_PAYS_BOB, BOB_CASHES_OUT),
+    [transfer("ann", "bob", 60, card="valid"), payout("bob", iban="valid", cents=60)],
+    signals={settlement: PAID},
+    world=lambda: opened(Transfer("ann", "bob", 60), Payout("bob", 60)),
     name="cashing-out",
 )
 
 
 @pytest.mark.fault_matrix(TRANSFER, sample=True)
 def test_a_transfer_moves_all_or_nothing(fault_case: MatrixCase) -> None:
-    fault_case.run()
+    result = fault_case.run()
+
+    assert not result.warnings
 
 
 @pytest.mark.fault_matrix(PAYOUT, sample=True)
 def test_a_payout_is_paid_or_refunded(fault_case: MatrixCase) -> None:
-    fault_case.run()
+    result = fault_case.run()
+
+    assert not result.warnings
 
 
 @pytest.mark.fault_matrix(SPENDING)
 def test_no_transfer_spends_a_credit_that_is_undone(fault_case: MatrixCase) -> None:
-    fault_case.run()
+    result = fault_case.run()
+
+    assert not result.warnings
 
 
 @pytest.mark.fault_matrix(CASHING_OUT)
 def test_no_payout_spends_a_credit_that_is_undone(fault_case: MatrixCase) -> None:
-    fault_case.run()
+    result = fault_case.run()
+
+    assert not result.warnings

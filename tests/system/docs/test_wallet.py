@@ -11,11 +11,11 @@ from amends import SyncSagaClient, embedded_address
 from tests.support.docs.pages import CHECKOUT, DOCS, blocks, commands, matches
 from tests.support.waiting import eventually_blocking
 from tools.demos.wallet import audit
+from tools.demos.wallet.audit import Transfer
 from wallet import accounts
 from wallet.accounts import Entry
 from wallet.app import OPENING_CENTS
 from wallet.fake_provider import FakeProvider, Server
-from wallet.sagas import Transfer
 from wallet.settings import WEBHOOK_SECRET
 
 WALLET = CHECKOUT / "participants" / "wallet"
@@ -52,7 +52,7 @@ def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
         return http.put("/accounts/ann/payouts/1", params={"wait": wait}, json={"iban": "valid", "cents": cents})
 
     def notify(status, reference="payout-ann-1", secret=WEBHOOK_SECRET):
-        event = {"reference": reference, "status": status}
+        event = {"id": f"event-{status}", "reference": reference, "status": status}
         return http.post("/webhooks/payouts", json=event, headers={"Webhook-Secret": secret})
 
     assert http.put("/accounts/ann@example.com").status_code == 422
@@ -64,9 +64,11 @@ def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):
     assert notify("paid", secret="guess").status_code == 401
     assert notify("paid", reference="payout-ann-2").status_code == 404
     assert notify("paid", reference="payout-ann-1~withdraw").status_code == 422
+
     assert notify("pending").json() == {"accepted": True}
     assert notify("succeeded").json() == {"accepted": True}
     wallet.wait_for("payout payout-ann-1 got the unknown status 'succeeded'")
+
     sagas.abort("payout-ann-1", "no webhook arrived")
     eventually_blocking(lambda: put_payout().status_code == 500, what="the cancellation fails", bound_s=100)
     assert notify("paid").json() == {"accepted": False}
@@ -84,15 +86,14 @@ async def test_workers_that_start_together_create_the_tables_once(postgres_datab
     assert outcomes == ["started"] * 3
 
 
-@pytest.mark.exhaustive
-@pytest.mark.timeout(300)
-def test_fault_matrices_pass(terminal):
-    selection = (
-        "((all_or_nothing or paid_or_refunded) and (no-fault or reply-lost] or signal-))"
-        " or (saga-1-rolls-back and not replicas)"
-    )
-    job = terminal.start(f"python -m pytest -q -p no:cacheprovider {WALLET}/test_faults.py -k '{selection}'")
-    assert " passed" in job.finish(bound_s=280)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("selection", ["no-fault", pytest.param("not no-fault", marks=pytest.mark.exhaustive)])
+def test_a_copy_passes_its_own_tests(terminal, selection):
+    shutil.copytree(WALLET, terminal.folder / "wallet")
+
+    job = terminal.start(f"python -m pytest -q wallet/test_faults.py -k '{selection}'")
+
+    assert " passed" in job.finish(bound_s=580)
 
 
 @pytest.mark.parametrize("matrix", ["SPENDING", "CASHING_OUT"])

@@ -13,9 +13,9 @@ from sqlalchemy.exc import DBAPIError
 
 from tools.demos.errors import DemoFailedError
 from tools.demos.wallet import audit
+from tools.demos.wallet.audit import Transfer
 from tools.demos.wallet.cluster import TIMEOUT_S, Cluster
 from wallet.accounts import Entry
-from wallet.sagas import Transfer
 
 TRANSFER_COUNT = 300
 

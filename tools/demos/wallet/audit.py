@@ -2,13 +2,21 @@
 
 import random
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
 from wallet.accounts import Entry
 from wallet.app import OPENING_CENTS
 from wallet.fake_provider import DECLINED_CARD
-from wallet.sagas import Transfer
 
 ACCOUNTS = [f"a{number}" for number in range(10)]
+
+
+@dataclass
+class Transfer:
+    source: str
+    target: str
+    cents: int
+    card: str
 
 
 def plan(count: int, seed: int) -> tuple[list[Transfer], list[str]]:
