@@ -110,6 +110,7 @@ async def update_card(request: Request, event: accounts.CardUpdated, webhook_sec
 
     subscription = await accounts.save_card(event)
     if subscription.renewal_id:
+        event_id = f"card-{event.version}"
         with suppress(amends.SagaNotFoundError, amends.SignalNotExpectedError):
-            await request.state.client.signal(subscription.renewal_id, sagas.card_updated, event)
+            await request.state.client.signal(subscription.renewal_id, sagas.card_updated, event, event_id=event_id)
     await wait_until_sent(subscription)

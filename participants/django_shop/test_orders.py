@@ -11,7 +11,8 @@ import pytest
 from django.core.management import call_command
 from django.test import Client, override_settings
 
-from django_shop import services, vendor
+from amends.testing import Rehearsal, run
+from django_shop import checkout, services, vendor
 from django_shop.checkout import provider, sagas
 from django_shop.models import Book, Order
 from django_shop.payment_api import DECLINED_CARD, LOST_REPLY_CARD, PaymentApi, payment_api
@@ -29,7 +30,8 @@ def api(transactional_db: None, tmp_path: Path) -> Iterator[PaymentApi]:
 def place(title: str, *, card: str = "visa", until: str = "paid") -> UUID:
     """Order a book, and wait until the order has a status."""
     order = uuid4()
-    assert Client().post("/orders", {"order_id": order, "title": title, "card": card}).status_code == 202
+    response = Client().post("/orders", {"order_id": order, "title": title, "card": card})
+    assert response.status_code == 202
 
     deadline = time.monotonic() + 60
     while (status := Order.objects.get(pk=order).status) != until:
@@ -66,6 +68,7 @@ def test_a_failed_swap_keeps_the_book(api: PaymentApi, client: Client) -> None:
 
     assert swap(order, "Ulysses") == {"error": "SOLD_OUT"}
     assert swap(order, "Middlemarch") == {"error": "ALREADY_ORDERED"}
+
     api.declined_cards.add("visa")
     assert swap(order, "Emma") == {"error": "CARD_DECLINED"}
 
@@ -86,7 +89,9 @@ def test_lost_replies_and_repeated_requests_count_once(api: PaymentApi, client: 
     assert api.paid() == [1200]
     assert stock() == {"Emma": 10, "Middlemarch": 9}
 
-    assert cancel(order) == cancel(order) == {"status": "cancelled"}
+    assert cancel(order) == {"status": "cancelled"}
+    assert cancel(order) == {"status": "cancelled"}
+
     assert swap(order, "Emma", first) == {"cents": 900}
     assert swap(order, "Emma") == {"error": "TOO_LATE"}
     assert [charge.refunded for charge in api.charges.values()] == [True] * 3
@@ -135,6 +140,22 @@ def test_a_sold_out_book_or_a_declined_card_cancels_the_order(api: PaymentApi) -
 
     assert api.charges == {}
     assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+def test_a_rehearsal_finds_no_likely_mistake(api: PaymentApi) -> None:
+    order = Order.objects.create(pk=uuid4())
+
+    async def rehearse() -> list[str]:
+        async with Rehearsal({"bookshop": [checkout.shop, checkout.payments]}) as rehearsal:
+            handle = await rehearsal.client.start(checkout.checkout(order.pk, "Middlemarch", "visa"))
+            await handle.ask(checkout.swap, "Emma", event_id="swap-1")
+            await handle.result()
+        return rehearsal.warnings
+
+    warnings = run(rehearse)
+
+    assert not warnings
+    assert api.paid() == [900]
 
 
 @pytest.mark.django_db

@@ -53,7 +53,10 @@ def test_readme_runs_without_inference(terminal, no_inference):
 def test_fault_matrices_pass(terminal, saga):
     options = " ".join(f"--case {case}" for case in FAULT_CASES if case.startswith(saga))
     job = terminal.start(f"python -m amends.testing billing.test_faults:{saga.upper()} {options}")
-    assert "skipped" not in job.finish(bound_s=280)
+    output = job.finish(bound_s=280)
+
+    assert "skipped" not in output
+    assert "warning:" not in output
 
 
 @pytest.mark.exhaustive
@@ -62,4 +65,7 @@ def test_declined_card_matrix_passes(terminal):
     faults = ("signal-early", "signal-late", "signal-repeated")
     options = " ".join(f"--case renewal/card_updated-1/signal/{fault}" for fault in faults)
     job = terminal.start(f"python -m amends.testing billing.test_faults:DECLINED {options}")
-    assert "skipped" not in job.finish(bound_s=280)
+    output = job.finish(bound_s=280)
+
+    assert "skipped" not in output
+    assert "warning:" not in output

@@ -17,9 +17,10 @@ SAMPLE = [
 ]
 
 
-def test_examples_are_consistent(capsys):
+def test_examples_are_consistent(capsys, caplog):
     assert main() == 0
     assert capsys.readouterr().out.endswith("\nexamples: sagas=3 inconsistent=0\n")
+    assert not [record.message for record in caplog.records if record.name == "amends.testing"]
 
 
 def test_audit_finds_a_missing_undo(monkeypatch):
@@ -30,4 +31,7 @@ def test_audit_finds_a_missing_undo(monkeypatch):
 @pytest.mark.parametrize(("matrix", "case"), SAMPLE, ids=[name for _, name in SAMPLE])
 def test_example_survives(matrix, case):
     result = matrix.run(case)
-    assert (result.consistent, result.met) == (True, True), result.told()
+
+    assert result.consistent, result.told()
+    assert result.met, result.told()
+    assert not result.warnings

@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.example_matrices]
 @pytest.mark.fault_matrix(ORDER, every=9)
 def test_an_order_leaves_the_shop_consistent(fault_case: MatrixCase) -> None:
     """S2 to S6, S8, S10, S12, L1; an order is atomic."""
-    fault_case.run()
+    result = fault_case.run()
+
+    assert not result.warnings
 
 
 @pytest.mark.fault_matrix(TRANSFER, every=9)

@@ -28,6 +28,8 @@ def test_cart_checkout_is_all_or_nothing(database, cups, city, expected):
                 async with rehearsal.client.open(saga_id="cart") as saga:
                     assert await checkout(saga, [Item("teapot"), Item("cup", cups)], Address(city)) == Receipt(4)
 
+        assert not rehearsal.warnings
+
     run(scenario)
     assert balances("cart") == expected
 
@@ -57,4 +59,6 @@ GIFT = FaultMatrix(gift, input=Item("cup", 2), world=agent_shop, forbid=[Trait.U
 @pytest.mark.slow
 @pytest.mark.fault_matrix(GIFT, every=11)
 def test_function_steps_survive_the_fault_matrix(fault_case):
-    assert fault_case.run().consistent
+    result = fault_case.run()
+
+    assert not result.warnings

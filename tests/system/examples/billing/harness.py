@@ -194,6 +194,8 @@ async def deployed(fault=None):
             finally:
                 await billing.stop_relay()
 
+    assert not rehearsal.warnings, rehearsal.warnings
+
 
 def with_billing(test):
     """Run an async test on virtual time, and pass it a new `Billing`."""
