@@ -90,7 +90,8 @@ def test_guide_gets_no_warning(checkout, caplog):
 def test_card_is_charged_once(checkout, mock, faults):
     assert checkout(faults).state == Saga.STATE_COMMITTED
     assert [form["amount"] for form in mock.payments.values()] == ["500"]
-    assert (len(set(mock.keys)), mock.refunds) == (1, [])
+    assert len(set(mock.keys)) == 1
+    assert mock.refunds == []
 
 
 @pytest.mark.parametrize(
@@ -105,7 +106,9 @@ def test_card_is_charged_once(checkout, mock, faults):
 )
 def test_cancellation_after_a_lost_reply_refunds_only_without_the_mistakes(checkout, mock, later, edits, refunds):
     saga = checkout(chain([LOST], repeat(later)), edits=edits, cancels=True)
-    assert (saga.state, list(mock.payments), mock.refunds) == (Saga.STATE_COMPENSATED, ["pi_1"], refunds)
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert list(mock.payments) == ["pi_1"]
+    assert mock.refunds == refunds
 
 
 def test_refund_waits_until_the_search_lists_the_payment(checkout, mock):
@@ -170,14 +173,18 @@ def test_invalid_request_or_api_key_rolls_back(checkout, status, message):
 @pytest.mark.parametrize("fault", [503, LOST])
 def test_sealed_decline_counts_after_an_unknown_outcome(checkout, mock, fault):
     saga = checkout([fault], card="declined")
-    assert (saga.state, saga.failure.reason) == (Saga.STATE_COMPENSATED, "CARD_ERROR")
-    assert (saga.failure.message, len(mock.keys)) == ("Your card was declined.", 2)
+    assert saga.state == Saga.STATE_COMPENSATED
+    assert saga.failure.reason == "CARD_ERROR"
+    assert saga.failure.message == "Your card was declined."
+    assert len(mock.keys) == 2
 
 
 def test_failure_explains_an_unsealed_decline(checkout, mock):
     saga = checkout([503], card="declined", edits=UNSEALED)
-    assert (saga.failure.reason, saga.failure.message) == ("OUTCOME_UNKNOWN", DISTRUST)
-    assert (saga.state, len(mock.keys)) == (Saga.STATE_COMPENSATION_FAILED, 11)
+    assert saga.failure.reason == "OUTCOME_UNKNOWN"
+    assert saga.failure.message == DISTRUST
+    assert saga.state == Saga.STATE_COMPENSATION_FAILED
+    assert len(mock.keys) == 11
 
 
 def test_dead_letter_of_a_pivot_explains_an_unsealed_decline(checkout):
