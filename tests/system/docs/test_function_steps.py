@@ -259,7 +259,8 @@ class HotelApi(BaseHTTPRequestHandler):
 @pytest.fixture
 def bookings(terminal):
     api = terminal.enter_context(HTTPServer(("127.0.0.1", terminal.ports[7300]), HotelApi))
-    api.keys, api.bookings = set(), []
+    api.keys = set()
+    api.bookings = []
     Thread(target=api.serve_forever, args=(0.01,)).start()
     terminal.callback(api.shutdown)
     terminal.environment["no_proxy"] = "127.0.0.1,localhost"

@@ -55,7 +55,8 @@ def test_the_webhook_example_passes(terminal):
 
 def test_freeing_one_seat_gives_the_report_that_the_page_shows(terminal):
     terminal.copy(GUIDE)
-    correct, (report,) = named_files(GUIDE)["tickets.py"], blocks(GUIDE, "text")
+    correct = named_files(GUIDE)["tickets.py"]
+    (report,) = blocks(GUIDE, "text")
     terminal.write("tickets.py", correct.replace("sold - :seats", "sold - 1"))
     assert matches(f"{report}…\n", terminal.run(report.partition("  replay  ")[2].strip(), status=1))
 
