@@ -42,7 +42,8 @@ _MUTATORS = _MUTATING_FUNCTIONS | frozenset({
     "popitem", "remove", "reverse", "setdefault", "sort", "symmetric_difference_update", "update",
 })  # fmt: skip
 # Python 3.15 loads None, True, False, -1 and "" as common constants. Counting those of 3.14 would change its digests.
-_CONSTANT_OPCODES = ("LOAD_CONST", "LOAD_SMALL_INT", *(["LOAD_COMMON_CONSTANT"] if sys.version_info >= (3, 15) else []))
+_COMMON_OPCODES = ("LOAD_COMMON_CONSTANT",) if sys.version_info >= (3, 15) else ()
+_CONSTANT_OPCODES = ("LOAD_CONST", "LOAD_SMALL_INT", *_COMMON_OPCODES)
 _MUTATING_OPCODES = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _STATEFUL_OPCODES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR", "IMPORT_NAME")
 _IMPLICIT_METHODS = frozenset({"__init__", "__call__", "__enter__", "__aenter__"})
