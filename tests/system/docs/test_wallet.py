@@ -87,11 +87,18 @@ async def test_workers_that_start_together_create_the_tables_once(postgres_datab
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("selection", ["no-fault", pytest.param("not no-fault", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(
+    "selection",
+    [
+        pytest.param("::test_a_transfer_moves_all_or_nothing[transfer/no-fault]", id="transfer"),
+        pytest.param("::test_a_payout_is_paid_or_refunded[payout/no-fault]", id="payout"),
+        pytest.param("", id="all", marks=pytest.mark.exhaustive),
+    ],
+)
 def test_a_copy_passes_its_own_tests(terminal, selection):
     shutil.copytree(WALLET, terminal.folder / "wallet")
 
-    job = terminal.start(f"python -m pytest -q wallet/test_faults.py -k '{selection}'")
+    job = terminal.start(f"python -m pytest -q 'wallet/test_faults.py{selection}'")
 
     assert " passed" in job.finish(bound_s=580)
 
