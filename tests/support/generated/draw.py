@@ -80,7 +80,8 @@ def _draw_without_locks(seed):
     if any(incident.lost_s for incident in scenario.incidents):
         return scenario
 
-    families, sagas = Families(dice), scenario.sagas
+    families = Families(dice)
+    sagas = scenario.sagas
     if seed % CHILDREN_EVERY == 3 and sagas[0].copies == 1:
         sagas = (families.parent("s0"), *sagas[2:])
         if dice.chance(0.25):  # an incident or a full node excuses a late abort
@@ -104,7 +105,8 @@ def _draw_sagas_and_faults(dice, seed):
         duration_s = dice.choice((0.1, 0.3, 1, 6, 60, 60))
         incidents += (Incident("rollout", dice.maybe(0.25, (dice.moment(),), 0), duration_s=duration_s),)
 
-    capacity, retention_s = dice.maybe(0.08, (2, 4), None), dice.maybe(0.15, (1, 20, 20), None)
+    capacity = dice.maybe(0.08, (2, 4), None)
+    retention_s = dice.maybe(0.15, (1, 20, 20), None)
     if seed % LOW_MEMORY_EVERY == 1 and any(saga.runs for saga in sagas):
         capacity = capacity or dice.choice((1, 2))
     return Scenario(seed, sagas, incidents, capacity, retention_s)
@@ -124,6 +126,9 @@ def draw_real_time_saga(seed, name):
     dice = Dice(seed)
     saga = dice.saga(name)
     saga = _for_blocking_client(saga) if dice.chance(0.25) else saga
+    saga = Families(dice).with_rerun(saga)
+
+    saga = replace(saga, cancel_delay_s=min(saga.cancel_delay_s, 2))
     commands = tuple(replace(each, at_s=min(each.at_s, 2), duration_s=1) for each in saga.commands)
     runs = tuple(replace(run, delay_s=min(run.delay_s, 1)) for run in saga.runs)
     steps = tuple(map(_for_real_time, saga.steps))
@@ -175,7 +180,9 @@ class Dice(random.Random):
             a bug that needs four choices to coincide would take thousands of seeds.
     """
 
-    trouble, favorite, theme = 1.0, "", ""
+    trouble = 1.0
+    favorite = ""
+    theme = ""
 
     def chance(self, probability):
         return self.random() < probability
@@ -203,7 +210,8 @@ class Dice(random.Random):
 
     def crowd(self, seed):
         """Many copies of a small saga meet a long outage, a small node, or both."""
-        self.trouble, copies = 0, self.randint(24, 40)
+        self.trouble = 0
+        copies = self.randint(24, 40)
         plain = Step("a", guard="key", undo="by_key", undo_retry="short")
         victim = replace(plain, name="b", participant="right", retry="short", timeout_s=1)
         outage = Incident(self.choice(("down", "hung")), duration_s=150, participant="right")
@@ -227,14 +235,16 @@ class Dice(random.Random):
     def lost_writes(self, seed):
         """Healthy sagas must commit again after a restore to the middle of their run."""
         sagas = tuple(_repeatable(self.saga(f"s{number}", troubles=(0,))) for number in range(3))
-        at_s, lost_s = round(self.uniform(0, 0.3), 3), self.choice((0.05, 0.2, 10))
+        at_s = round(self.uniform(0, 0.3), 3)
+        lost_s = self.choice((0.05, 0.2, 10))
         restore = Incident("restore", at_s, duration_s=self.choice((1, 400)), amount_s=20, lost_s=lost_s)
         return Scenario(seed, sagas, (restore,))
 
     def lost_commands(self, seed):
         """A restore loses the commands that settled dead letters, and the operator settles them again."""
         sagas = tuple(self._parked_saga(f"s{number}") for number in range(3))
-        at_s, lost_s = round(self.uniform(0.5, 0.9), 3), self.choice((3, 60))
+        at_s = round(self.uniform(0.5, 0.9), 3)
+        lost_s = self.choice((3, 60))
         return Scenario(seed, sagas, (Incident("restore", at_s, duration_s=1, amount_s=20, lost_s=lost_s),))
 
     def _parked_saga(self, name):
@@ -412,10 +422,8 @@ class Dice(random.Random):
             step = self._with_undo(step)
         if form == "effect":
             behavior = self.maybe(0.5 if self.trouble else 0, ("reject",) * 5 + ("fail", "hang"))
-            attempts, undo = (
-                self.choice(("all", "first", "retries", "retries", "retries")),
-                self.choice(("by_key", "by_key", "ticket")),
-            )
+            attempts = self.choice(("all", "first", "retries", "retries", "retries"))
+            undo = self.choice(("by_key", "by_key", "ticket"))
             step = replace(
                 step, behavior=behavior, attempts=attempts, undo=undo, timeout_s=self.maybe(0.4, (2, 10), None)
             )

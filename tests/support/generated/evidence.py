@@ -201,3 +201,13 @@ def count_outcomes(evidences):
     rolled_back = [each for each in evidences if each.saga.reruns and not each.committed]
     counts.update(aborts_beside_reruns=sum(bool(each.aborts) for each in rolled_back))
     return counts
+
+
+def untested_features(lines):
+    """Return a message for each count that is 0. `lines` has the counts of each output line, by its title."""
+    return [
+        f"{name} is 0 in the line '{title}', so the run did not test that feature"
+        for title, counts in lines.items()
+        for name, count in counts.items()
+        if count == 0
+    ]

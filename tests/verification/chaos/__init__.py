@@ -3,11 +3,13 @@
 Clients start up to 16 generated sagas a second, with a new shape for every 12 sagas. The sagas have shorter waits than
 on virtual time, and their only drawn call fault is a reset after the handler. A quarter of the shapes use
 `SyncSagaClient`, without cancellations or kills. The clients have default settings, except that a driver retries for a
-minute even if its saga's idle timeout is shorter. One of the three participants is static.
+minute even if its saga's idle timeout is shorter. One of the three participants is static. For about a quarter of the
+shapes, two operators keep asking for a rerun, and the client may abort the original at any time.
 
 One saga in 20 is a fixed parent with a fan-out of three children, a child as their compensation, and a dead letter
 handler. These parents take turns: one commits, one aborts its running children, and one undoes committed children and
-calls its handler. One saga in 30 loses the reply with the id that its protobuf compensation needs.
+calls its handler. One saga in 30 loses the reply with the id that its protobuf compensation needs. One in 60 is
+rejected, and its rerun commits.
 
 Every tenth saga also starts five transfers with locks: see `transfers.py`. Their audit reads the participant's own
 records for overlap and order, and requires the ledger's lock tables to end empty.
@@ -27,6 +29,7 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 * `duplicated`: an action took effect twice.
 * `unfinished`: a saga or its client was still running 150 s after the last start.
 * `inconsistent`: any other rule of the oracle failed, the ledger disagrees with a client, or a node failed by itself.
+* `untested`: a full run counted 0 of some feature. A run with fewer sagas or faults may miss one by chance.
 * `on_killed_nodes`: unfinished children and handlers that a node owned when it was killed.
 * `streamed`: calls that reached a participant on a call stream.
 * `transfers`: how many found their locks `free`, `waited` for them, or `gave_up` after a timeout or an abort.

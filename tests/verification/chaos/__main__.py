@@ -15,7 +15,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from tests.support.generated.evidence import count_outcomes
+from tests.support.generated.evidence import count_outcomes, untested_features
 from tests.support.generated.functions.actors import count_functions
 from tests.support.postgres import NOT_TESTED, find_package
 from tests.support.processes import CHECKOUT
@@ -41,7 +41,9 @@ async def run(options, data, package):
     plan = [kind for kind in FAULTS if kind in FULL for _ in range(getattr(options, kind))]
     random.Random(options.seed).shuffle(plan)
     plan.insert(len(plan) // 2, "failovers")
-    began_s, injected = time.monotonic(), dict.fromkeys(FAULTS, 0)
+
+    began_s = time.monotonic()
+    injected = dict.fromkeys(FAULTS, 0)
     async with running_system(data, package, lease_s=options.lease) as system:
         async with running_load(system, rate=options.rate, seed=options.seed) as load:
             for number, kind in enumerate(plan, start=1):
@@ -53,18 +55,37 @@ async def run(options, data, package):
             await load.progress(max(10, options.sagas - load.finished_count))
         findings = await audit(system, load)
         waits = await count_waits(system, load.transfers)
+
     if times_s := system.takeovers_s:
         print(f"takeover: median={statistics.median(times_s):.1f}s max={max(times_s):.1f}s lease={options.lease:g}s")
         print(f"fencing: median={statistics.median(system.fencings_s):.1f}s kills={len(times_s)}")
-    print(f"children: on_killed_nodes={system.interrupted_children}")
-    print(f"calls: streamed={system.streamed_count}")
-    print("transfers:", _pairs(waits))
-    kinds = Counter("driven" if each.saga.runs else "declared" for each in load.evidences)
-    print("kinds:", _pairs({**kinds, "function": len(load.functions)}))
-    print("functions:", _pairs(count_functions(load.functions, load.application.database.rows())))
-    print("clients:", _pairs(Counter("sync" if each.saga.blocking else "async" for each in load.evidences)))
-    print("outcomes:", _pairs(count_outcomes(load.evidences)))
+    findings += report_features(count_features(system, load, waits), options)
     return {"sagas": load.started_count, **injected}, findings
+
+
+def count_features(system, load, waits):
+    """Return the counts of each output line, by its title."""
+    sagas = [evidence.saga for evidence in load.evidences]
+    driven_count = sum(bool(saga.runs) for saga in sagas)
+    sync_count = sum(saga.blocking for saga in sagas)
+    return {
+        "children": {"on_killed_nodes": system.interrupted_children},
+        "calls": {"streamed": system.streamed_count},
+        "transfers": waits,
+        "kinds": {"declared": len(sagas) - driven_count, "driven": driven_count, "function": len(load.functions)},
+        "functions": count_functions(load.functions, load.application.database.rows()),
+        "clients": {"async": len(sagas) - sync_count, "sync": sync_count},
+        "outcomes": count_outcomes(load.evidences),
+    }
+
+
+def report_features(lines, options):
+    """Print the counts. In a full run, return a finding for each feature that never occurred."""
+    for title, counts in lines.items():
+        print(f"{title}: {_pairs(counts)}")
+
+    is_full = all(getattr(options, name) >= count for name, count in FULL.items())
+    return [("untested", message) for message in untested_features(lines)] if is_full else []
 
 
 def main() -> int:
@@ -76,7 +97,8 @@ def main() -> int:
     parser.add_argument("--lease", type=float, default=3, help="the nodes' lease in seconds")
     parser.add_argument("--seed", type=int, default=0, help="selects the sagas and the order of the faults")
     parser.set_defaults(**(SHORT if parser.parse_args().short else FULL))
-    options, package = parser.parse_args(), find_package()
+    options = parser.parse_args()
+    package = find_package()
     if not (options.rate > 0 and options.lease > 0):
         parser.error("--rate and --lease must be positive")
     if package is None:

@@ -26,4 +26,5 @@ FAMILIES = (
     replace(ORDER, name="declined", steps=(REFUSED_RELEASE, SHIP, Step("pay", "pivot", behavior="reject"))),
     Saga("replayed", (UNANSWERED,)),
     Saga("recovered", (replace(UNANSWERED, retry="", at_most_once=True),)),
+    Saga("rerun", (HOLD, Step("pay", "pivot", behavior="reject", attempts="original")), reruns=True),
 )

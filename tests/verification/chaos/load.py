@@ -29,7 +29,7 @@ CLIENTS = 6
 SAGAS_PER_SHAPE = 12
 """A node validates and stores new steps one at a time. If every saga had its own, that queue would time clients out."""
 SHAPES_IN_USE = 8
-FAMILY_EVERY = 12
+FAMILY_EVERY = 10
 """One saga in this many is from `FAMILIES`."""
 TRANSFERS_EVERY = 10
 """A round of transfers starts with one generated saga in this many."""
@@ -51,8 +51,10 @@ class Load:
         self.application = application
         self.functions = []
         self.transfers = transfers
-        self._hosts, self.databases = itertools.cycle(hosts), databases
-        self.evidences, self.tasks = [], set()
+        self._hosts = itertools.cycle(hosts)
+        self.databases = databases
+        self.evidences = []
+        self.tasks = set()
 
     @property
     def started_count(self):
@@ -132,6 +134,7 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
                 quiet_s=QUIET_S,
             )
             host.blocking = Threaded(blocking, threads)
+            host.direct_client = host.client
             return host
 
         node_clients = [await cleanup.enter_async_context(SagaClient(address)) for address in addresses]

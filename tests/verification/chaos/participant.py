@@ -13,7 +13,7 @@ from amends.participant._dispatch.local_calls import UnaryContext
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from scripted.v1 import scripted_pb2_grpc
 from tests.support.generated.actors import until_answered
-from tests.support.generated.functions.syntax import loses_reply
+from tests.support.generated.functions.syntax import has_flaw, loses_reply
 from tests.support.generated.options import RESETS_HEADER
 from tests.support.generated.participants import Database
 from tests.support.generated.scenario import STATIC
@@ -22,6 +22,8 @@ from tests.verification.chaos.transfers import BANK, Bank
 
 MAX_DELAY_S = 0.2
 """The delay before and after each commit. It keeps calls in flight for the faults to hit."""
+SLOW_S = 3
+"""A slow step of a saga function outlasts the polling interval of its client, so an abort can arrive during it."""
 
 
 class Network(grpc.aio.ServerInterceptor):
@@ -45,6 +47,9 @@ class Network(grpc.aio.ServerInterceptor):
         async def delayed(request, context):
             if isinstance(context, UnaryContext):
                 self._streamed.write(b".")
+            if direction == "action" and has_flaw(step, "slow"):
+                await asyncio.sleep(SLOW_S)
+
             await asyncio.sleep(random.uniform(0, MAX_DELAY_S))
             response = await handler.unary_unary(request, context)
             await asyncio.sleep(random.uniform(0, MAX_DELAY_S))
@@ -68,7 +73,8 @@ async def serve(name, coordinators, port, path):
 
 async def serve_static(name, coordinators, port, database, network, *, is_restart):
     """Serve on a plain gRPC server. An operator adds it once, and a restart keeps its port."""
-    servicers, server = services_of(database), grpc.aio.server(interceptors=[network, StepInterceptor(name)])
+    servicers = services_of(database)
+    server = grpc.aio.server(interceptors=[network, StepInterceptor(name)])
     for servicer in servicers:
         getattr(scripted_pb2_grpc, f"add_{type(servicer).__base__.__name__}_to_server")(servicer, server)
     request = registration_of(name, servicers)

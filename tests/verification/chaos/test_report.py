@@ -4,7 +4,7 @@ from argparse import Namespace
 
 import pytest
 
-from tests.verification.chaos.__main__ import FINDINGS, report
+from tests.verification.chaos.__main__ import FINDINGS, FULL, SHORT, report, report_features
 
 pytestmark = pytest.mark.unit
 
@@ -38,3 +38,13 @@ def test_passed_run_keeps_nothing(tmp_path):
 
     assert report(play, tmp_path, OPTIONS) == 0
     assert not tmp_path.exists()
+
+
+def test_only_a_full_run_must_meet_every_feature():
+    lines = {"outcomes": {"committed": 3, "reruns": 0}}
+
+    full = report_features(lines, Namespace(**FULL))
+    short = report_features(lines, Namespace(**SHORT))
+
+    assert full == [("untested", "reruns is 0 in the line 'outcomes', so the run did not test that feature")]
+    assert short == []

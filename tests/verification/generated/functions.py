@@ -222,6 +222,7 @@ class FunctionSimulation:
 
     def _counts(self, rows):
         counts = count_functions(self._families, rows)
+        counts.update(purged=0, hold=0, restore=0)
         counts.update(incident.kind for incident in self._scenario.incidents if incident.kind in ("hold", "restore"))
         counts.update(points=len(self._network.points), kills=self._network.kill_count)
         return counts

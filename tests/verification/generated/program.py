@@ -1,7 +1,7 @@
 """Runs seeded random sagas on the real engine under random faults, and checks the participants' data.
 
 Every third seed also compares a pair: one saga run whole, and with a run of its steps in a child saga.
-The same seeds run saga functions.
+The same seeds run saga functions, and so does every seventh.
 """
 # ruff: noqa: T201 - this is a command line program
 
@@ -15,8 +15,8 @@ from contextlib import nullcontext
 from functools import partial
 
 from tests.support.generated.draw import draw_scenario, has_locks
-from tests.support.generated.evidence import count_outcomes
-from tests.support.generated.functions.draw import draw_function_scenario, draw_killed_scenario
+from tests.support.generated.evidence import count_outcomes, untested_features
+from tests.support.generated.functions.draw import draw_function_scenario, draw_killed_scenario, draw_rare_scenario
 from tests.support.generated.locks import WAITER_COUNTS, count_waiters
 from tests.support.generated.shrink import decode, describe, encode, has_functions, shrink
 from tests.verification.generated.functions import simulate_functions
@@ -24,13 +24,22 @@ from tests.verification.generated.nesting import compare
 from tests.verification.generated.pairs import draw_pair
 from tests.verification.generated.simulation import simulate
 
+FULL_SEEDS = 300
+"""A run that includes the seeds below this number must meet every feature that it counts."""
 PAIR_EVERY = 3
 FUNCTIONS_EVERY = 3
+RARE_EVERY = 7
 KILLS_EVERY = 30
 """One seed in this many kills its function at every point, which costs several times as much."""
 
 
+def runs_functions(seed):
+    return seed % FUNCTIONS_EVERY == 0 or seed % RARE_EVERY == 0
+
+
 def draw_functions(seed):
+    if seed % RARE_EVERY == 0 and seed % FUNCTIONS_EVERY != 0:
+        return draw_rare_scenario(seed)
     return draw_function_scenario(seed) if seed % KILLS_EVERY else draw_killed_scenario(seed)
 
 
@@ -69,7 +78,8 @@ def print_shrunk(scenario, rule):
 
 def in_workers(function, seeds, workers):
     """Yield each seed with its result."""
-    workers, context = min(workers, len(seeds) // 20), multiprocessing.get_context("spawn")
+    workers = min(workers, len(seeds) // 20)
+    context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(workers, context) if workers > 1 else nullcontext() as pool:
         yield from zip(seeds, pool.map(function, seeds, chunksize=8) if pool else map(function, seeds), strict=True)
 
@@ -110,7 +120,8 @@ def report_pairs(results):
     """Print each pair that differs and the totals. Return the number of those pairs."""
     pairs = different = 0
     for seed, differences in results:
-        pairs, different = pairs + 1, different + bool(differences)
+        pairs += 1
+        different += bool(differences)
         if differences:
             print(f"pair of seed {seed}:", *differences, pair_command(seed), sep="\n  ", flush=True)
     print(f"nesting: pairs={pairs} differences={different}")
@@ -135,16 +146,29 @@ def report_verdict(saga_count, rules):
 
 
 def report_functions(seeds, options):
-    """Run saga functions and print their counts. Return their number, and the violations of each rule."""
-    seeds = [seed for seed in seeds if options.only_functions or seed % FUNCTIONS_EVERY == 0]
+    """Run saga functions and print their counts. Return those, and the violations of each rule."""
+    seeds = [seed for seed in seeds if options.only_functions or runs_functions(seed)]
     totals, rules = add_up(run_seeds(draw_functions, seeds, options))
-    print("functions:", *(f"{name}={count}" for name, count in totals.items()))
-    return totals["sagas"], rules
+    print_counts("functions", totals)
+    return totals, rules
+
+
+def print_counts(title, counts):
+    print(f"{title}:", *(f"{name}={count}" for name, count in counts.items()))
+
+
+def report_untested(lines, options):
+    """In a full run, print each feature that never occurred. Return their number."""
+    is_full = options.first == 0 and options.seeds >= FULL_SEEDS and not options.only_locks
+    messages = untested_features(lines) if is_full else []
+    for message in messages:
+        print(f"untested: {message}")
+    return len(messages)
 
 
 def parse_options(arguments):
     parser = argparse.ArgumentParser(prog="make generated", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=300, help="how many seeds to run")
+    parser.add_argument("--seeds", type=int, default=FULL_SEEDS, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--workers", type=int, default=min(os.cpu_count() or 1, 8), help="the number of processes")
     parser.add_argument("--shrink", type=int, default=3, metavar="N", help="shrink at most N failures")
@@ -181,12 +205,16 @@ def main(arguments=None) -> int:
     if options.only_pairs:
         return int(bool(report_pairs(pairs)))
     if options.only_functions:
-        return report_verdict(*report_functions(other_seeds, options))
+        functions, rules = report_functions(other_seeds, options)
+        return report_verdict(functions["sagas"], rules)
 
     totals, rules = add_up(run_seeds(draw_scenario, seeds, options))
     saga_count = totals.pop("sagas", 0)
-    print("lock waiters:", *(f"{name}={totals.pop(name, 0)}" for name in WAITER_COUNTS))
-    print("outcomes:", *(f"{name}={count}" for name, count in totals.items()))
-    function_count, function_rules = report_functions(other_seeds, options)
+    waiters = {name: totals.pop(name, 0) for name in WAITER_COUNTS}
+    print_counts("lock waiters", waiters)
+    print_counts("outcomes", totals)
+
+    functions, function_rules = report_functions(other_seeds, options)
+    untested = report_untested({"lock waiters": waiters, "outcomes": totals, "functions": functions}, options)
     different = report_pairs(pairs)
-    return report_verdict(saga_count + function_count, rules + function_rules) or int(bool(different))
+    return report_verdict(saga_count + functions["sagas"], rules + function_rules) or int(bool(different or untested))

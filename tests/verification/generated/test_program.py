@@ -22,6 +22,18 @@ def test_first_seeds_pass(capsys):
 
 
 @pytest.mark.slow
+def test_full_run_fails_if_a_feature_never_occurred(monkeypatch, capsys):
+    monkeypatch.setattr("tests.verification.generated.program.FULL_SEEDS", 1)
+
+    assert main([]) == 1
+
+    output = capsys.readouterr().out
+    assert "untested: waited is 0 in the line 'lock waiters'" in output
+    assert "untested: terminate is 0 in the line 'functions'" in output
+    assert "violations=0 unfinished=0" in output
+
+
+@pytest.mark.slow
 def test_seed_gives_the_same_run():
     """Several clients wait for one saga here, so the order in which they wake must repeat too."""
     runs = tuple(Run(attach="create", overlaps=True) for _ in range(6))

@@ -40,6 +40,13 @@ TOLD_COUNTS = {
     ("compensated", True): "compensate",
 }
 """The name of each count, by what a function was told of a step and whether an effect was undone."""
+EVENTS = (
+    *("abort", "abandoned_abort", "abort_accepted", "abort_refused", "cancel", "cancel_refused"),
+    *("terminate", "run_now", "start", "rerun", "rerun_refused"),
+    *("retry", "force", "resolve", "resolve_launch", "fix", "uncaught"),
+)
+"""The values of `Record.events`, except "purged", which needs retention."""
+SAVEPOINT_COUNTS = ("succeeded_savepoints", "failed_savepoints", "cancelled_savepoints", "compensated_savepoints")
 FIRST_VALUE = 1
 SIGNAL_BOUND_S = 30
 """Shorter than the downtime of a restore that loses writes, so that no signal overtakes the step that asks for it."""
@@ -354,7 +361,8 @@ def _meets(saga, trigger):
 
 def count_functions(families, rows):
     """Return how many saga functions, children included, met each feature and each command."""
-    counts = Counter(sagas=0, committed=0)
+    names = ("sagas", "committed", *EVENTS, *SAVEPOINT_COUNTS, *TOLD_COUNTS.values())
+    counts = Counter(dict.fromkeys(names, 0))
     for record in (record for family in families for record in family.records.values() if record.saga.function):
         saga = record.saga
         counts["sagas"] += 1

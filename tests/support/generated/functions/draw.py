@@ -71,6 +71,13 @@ class FunctionDice(Dice):
         operator = self.choice(("retry", "force", "resolve", "resolve", "by_hand"))
         return Case(name, self.program(), tuple(commands), operator, rerun)
 
+    def repaired_case(self, name):
+        """Draw a function that needs an operator twice after its pivot: for an uncaught failure, and for a bug."""
+        uncaught = Call(next(self._labels), self.choice(("try", *syntax.TRIES)), is_rejected=True)
+        body = (self._call("call"), self._call("pivot"), uncaught, syntax.Bug())
+        program = Program(body, self.choice(DEFINITIONS))
+        return Case(name, program, operator=self.choice(("retry", "force", "by_hand")))
+
     def _command(self):
         delay_s = min(self.maybe(0.6, (self.moment(),), 0), max(self.durations_s))
         return Request(self.choice(COMMANDS), delay_s, self.choice(TRIGGERS), self.chance(0.5))
@@ -330,6 +337,15 @@ def draw_function_scenario(seed):
     return Scenario(seed, cases, incidents, capacity, retention_s=RETENTION_S if purges else None)
 
 
+def draw_rare_scenario(seed):
+    """Draw what few other scenarios reach: an operator's repairs, a wait for a lock, or a late cancellation."""
+    dice = FunctionDice(f"rare {seed}")
+    dice.theme = dice.choice(("", "locks", "cancellations"))
+    draw_case = dice.case if dice.theme else dice.repaired_case
+    cases = (draw_case("f0"), draw_case("f1"))
+    return Scenario(seed, cases, dice.incidents(cases[0], purges=False))
+
+
 def draw_killed_scenario(seed):
     """Draw a function whose worker, coordinator or both die at every point."""
     dice = FunctionDice(f"kills {seed}")
@@ -346,4 +362,6 @@ def draw_real_time_case(seed, name):
     dice.theme = dice.maybe(0.6, THEMES)
     if dice.theme in ("cancellations", "tries", "savepoints"):
         dice.trouble = 1
+    if not dice.theme and dice.chance(0.1):
+        return dice.repaired_case(name)
     return dice.case(name)

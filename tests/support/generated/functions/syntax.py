@@ -62,7 +62,7 @@ class Call:
             compensation, "try_mail" has `compensation=False`, and "try_read" is read-only.
         flaw: The handler raises an error ("broken") or `TryLater` ("busy"), or the compensation raises ("stuck"). The
             action's replies may be "lost". On virtual time, its lookup may then fail too ("hidden"), and the
-            participant may be "down" for this step, or so "slow" that the run suspends.
+            participant may be "down" for this step. A "slow" step takes seconds, and on virtual time suspends the run.
         edit: Once the step has run, a deployment changes the code until an operator reverts it. It may "rename" or
             "remove" the step, "change" its request, or "insert" another before it.
         rival: The step wins against a long "sleep" or a wait for a "signal". A "reminder" is a short sleep, which
