@@ -37,6 +37,7 @@ class Checkout:
         self.service = Service("office.Checkout", guarantee=Guarantee.KEY)
         self.facts_step = self.service.step(self.read_facts)
         self.charge_step = self.service.step(self.charge)
+        self.charge_step.lookup(self.find_charge)
         self.mail_step = self.service.step(self.mail)
 
         @self.service.saga(timeout=TIMEOUT)
@@ -55,10 +56,15 @@ class Checkout:
     async def read_facts(self, order: Order) -> Facts:
         return Facts(int(time.time()), str(uuid4()), monotonic() < EARLY_BIRD_S, random.random() < 0.5)
 
-    async def charge(self, payment: Payment) -> None:
+    async def charge(self, payment: Payment) -> str:
         if payment.card == DECLINED.card:
             raise Rejected("the card was declined", sealed=True)
         self.world.charges.add(current_step().key)
+        return current_step().key
+
+    async def find_charge(self, payment: Payment) -> str | None:
+        key = current_step().action_key
+        return key if key in self.world.charges else None
 
     async def mail(self, order: Order) -> None:
         if current_step().key not in self.world.mails:

@@ -21,6 +21,7 @@ class Extras:
         self.hold_step = self.service.step(self.hold)
         self.hold_step.compensate(self.release)
         self.pay_step = self.service.step(self.pay)
+        self.pay_step.lookup(self.find_payment)
 
         @self.service.saga(timeout=10 * TIMEOUT)
         async def sale(saga: RunningSaga, order: Order) -> None:
@@ -45,8 +46,12 @@ class Extras:
     async def release(self, extra: str) -> None:
         self.world.released.add(current_step().action_key)
 
-    async def pay(self, extra: str) -> None:
+    async def pay(self, extra: str) -> str:
         self.world.payments[current_step().key] = extra
+        return extra
+
+    async def find_payment(self, extra: str) -> str | None:
+        return self.world.payments.get(current_step().action_key)
 
 
 class HoldsOutsideTheBlock(Extras):
