@@ -91,5 +91,5 @@ def test_every_example_service_declares_its_barrier():
     services = [each for path in paths for each in re.findall(r'\bService\(\s*f?".*', path.read_text("utf-8"))]
     assert services
 
-    without_steps = 'Service("billing.Sagas")'
-    assert [each for each in services if "barrier=" not in each] == [without_steps]
+    without_steps = [f'Service("{name}")' for name in ("billing.Sagas", "shop.Sales", "wallet.Sagas")]
+    assert sorted(each for each in services if "barrier=" not in each) == without_steps
