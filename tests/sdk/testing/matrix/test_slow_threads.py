@@ -10,7 +10,7 @@ import pytest
 from amends import ReplyTimeoutError, Service, Signal, SyncRunningSaga, TryLater
 from amends.testing import FaultMatrix, Webhook, monotonic
 from amends.testing._runtime.pacing import Span
-from amends.testing._runtime.stacks import WATCHDOG
+from amends.testing._runtime.stacks import WATCHDOG, thread_frames
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +80,18 @@ def test_clock_waits_for_a_function_and_a_webhook_that_wake_slowly(monkeypatch):
     assert delays_s == {0}
 
 
+@pytest.fixture
+def without_older_threads(monkeypatch):
+    """Hide the threads of earlier tests. One that sleeps might answer a webhook, so it rightly slows the clock down."""
+    older = set(threading.enumerate())
+
+    def newer_frames():
+        return {thread: frame for thread, frame in thread_frames().items() if thread not in older}
+
+    monkeypatch.setattr("amends.testing._runtime.external_work.thread_frames", newer_frames)
+
+
+@pytest.mark.usefixtures("without_older_threads")
 @pytest.mark.parametrize("deliver", [ask, ask_async])
 @pytest.mark.parametrize("case", ["no-fault", "look_up/action/killed-after-intent"])
 def test_unanswered_question_takes_no_real_time(deliver, case, monkeypatch):
