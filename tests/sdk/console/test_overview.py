@@ -225,6 +225,7 @@ async def test_a_failing_step_is_named_and_links_to_its_sagas(client, web, waiti
     page = await page_with(web, heading)
     (url,) = links(page, heading)
     assert "&lt;b&gt;busy" in page
+    assert "for at least" in page
     assert await listed(web, url) == {"retrying", "retrying-function"}
     assert len(re.findall(r"retrying charge, attempt \d+; waiting for approved", (await web.get(url)).text)) == 2
 

@@ -154,7 +154,7 @@ def queues(
 def _failing_lines(failing: FailingMethod) -> Iterator[Text]:
     yield Text(cut(failing_heading(failing), LONGEST_WAIT), BAD)
     yield Text(f"  method:      {cut(failing.method)} at {cut(failing.participant) or 'no participant'}")
-    yield Text(f"  since:       {instant(failing.start_time)} ({time_since(failing.start_time)})")
+    yield Text(f"  since:       {instant(failing.start_time)} (at least {time_since(failing.start_time)})")
     yield Text(f"  last error:  {cut(failing.last_error or failing.last_status_code, LONGEST_WAIT)}")
     yield Text(f"  sagas:       amends saga list --failing-method {cut(failing.method)}")
     yield Text()
