@@ -61,10 +61,10 @@ def python_text(message: Any, *, as_arguments: bool = False) -> str:
 def _compensation_text(request: Any) -> str:
     """A compensation gets its action's arguments, and the action's result if that is known."""
     action = request.action_request
-    result = request.action_response
+    response = request.action_response
     parts = [python_text(action, as_arguments=True)] if is_python(action) else [_value_text(action, PayloadValue())]
-    if result.ListFields():
-        parts.append(f"result={_value_text(result, PayloadValue())}")
+    if response.ListFields():
+        parts.append(f"response={_value_text(response, PayloadValue())}")
     return ",\n".join(filter(None, parts))
 
 

@@ -126,7 +126,7 @@ async def test_what_came_too_late_or_got_no_answer_is_marked(enrolled, cli, brow
 
     assert "request: pk=69, status='final'" in shown
     assert "response: Payment(amount=Decimal('240.00'), charge_id='ch_1042')" in shown
-    assert "request: course='drawing', result=Decimal('240.00')" in shown
+    assert "request: course='drawing', response=Decimal('240.00')" in shown
     assert "begin-1" in await cli(f"saga get {SAGA_ID} --all")
     assert page.count("AbortSagaRefused") == 1
     for text in (shown.lower(), re.sub("<.*?>", "", page).lower()):
