@@ -24,8 +24,8 @@ class Assumption(Enum):
     """What the coordinator has assumed, and what a person should check. The ledger stores the member's name."""
 
     UNKNOWN_ACTION_UNDONE = (
-        "The action's outcome is unknown, and its compensation may have missed the work. amends assumed that it did"
-        " not. Check in the service that no effect remains, such as a charge."
+        "The action's outcome is unknown, and its compensation may have missed the work. amends assumed that any"
+        " work was undone. Check in the service that no effect remains, such as a charge."
     )
     NO_LATE_ACTION = (
         "An attempt's outcome is unknown, and no compensation ran. amends assumed that the action left no effect, and"
