@@ -149,6 +149,7 @@ def queues(
         print_lines(columns(titles, [_queue_row(queue) for queue in response.queues]))
     else:
         typer.echo("no calls are queued", err=True)
+        typer.echo("for sagas that rolled back after their retries, run: amends saga list --given-up", err=True)
 
 
 def _failing_lines(failing: FailingMethod) -> Iterator[Text]:

@@ -108,7 +108,9 @@ async def test_a_failing_function_is_shown_until_it_works(node, operator, cli, b
         letter = await operator.open_letter("amends_run")
         await gauge_is(3, "history_mismatch")
         assert "HISTORY_MISMATCH in 3 runs" in await cli("saga list")
-        assert "no calls are queued" in await cli("participant queues")
+        queues = await cli("participant queues")
+        assert "no calls are queued" in queues
+        assert "amends saga list --given-up" in queues
 
         await node.client.start(trip, Bill("bob"), saga_id="unparked")
         await gauge_is(1, "function_raised")
