@@ -8,14 +8,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
-from unittest.mock import patch
 
 import pytest
 
 import amends
 from amends import Committed, Compensated, ParticipantServer, Rejected, Saga, Service, SyncSagaClient, current_step
 from amends.errors import DefinitionError, UnsupportedRuntimeError
-from amends.participant._dispatch import limiter
 from amends.v1 import saga_pb2
 from tests.support.scenarios.coordinator import in_process_coordinator, ledger_file
 from tests.support.waiting import eventually, pause
@@ -172,31 +170,6 @@ async def test_only_def_step_gets_every_thread(serving):
 
     async with serving(service, 4) as client:
         assert await burst(client, meeting, 4) == {Committed: 4}
-
-
-async def test_burst_of_a_healthy_step_gets_all_threads_but_one(serving):
-    service = new_service()
-    ended = threading.Semaphore(0)
-    running = set()
-
-    @service.step
-    def resize(job: Job) -> None:
-        running.add(job.number)
-        ended.acquire(timeout=BOUND_S)
-        running.remove(job.number)
-
-    @service.step
-    def greet(job: Job) -> None: ...
-
-    async with serving(service, 8) as client:
-        ends = asyncio.create_task(burst(client, saga_of(pivot=resize), 12))
-        await eventually(lambda: len(running) == 6, what="the step leaves two spare threads")
-        with patch.object(limiter, "BUSY_S", BOUND_S):
-            ended.release()
-            await eventually(lambda: len(running) == 7, what="the step leaves one spare thread")
-
-        ended.release(11)
-        assert await ends == {Committed: 12}
 
 
 @pytest.mark.parametrize(("concurrency", "expected"), [(None, 3), (2, 2)])

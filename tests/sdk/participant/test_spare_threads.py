@@ -9,7 +9,7 @@ import pytest
 from amends._definition.options import Limit
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.participant._dispatch import limiter as limiter_module
-from amends.participant._dispatch.limiter import BUSY_S, WARN_AFTER_S, Limiter, LimitReachedError
+from amends.participant._dispatch.limiter import WARN_AFTER_S, Limiter, LimitReachedError
 from amends.participant.context import Direction
 
 pytestmark = pytest.mark.unit
@@ -93,21 +93,6 @@ async def test_handler_that_waits_for_a_saga_makes_room_for_its_own_method():
         nested = await start(limiter, "Order", 20)
 
     assert len(nested.permits) == 1
-
-
-@pytest.mark.parametrize(("running", "pause_s", "expected"), [(12, 0, 15), (12, BUSY_S, 12), (11, 0, 12)])
-async def test_only_a_recent_success_at_the_limit_frees_the_spare_threads(running, pause_s, expected, monkeypatch):
-    monkeypatch.setattr(limiter_module, "_now_s", lambda _: 0)
-    limiter = Limiter(16)
-    first_round = await start(limiter, "Charge", running)
-    for permit in first_round.permits:
-        permit.record_success()
-        limiter.release(permit)
-
-    monkeypatch.setattr(limiter_module, "_now_s", lambda _: pause_s)
-    second_round = await start(limiter, "Charge", 20)
-
-    assert len(second_round.permits) == expected
 
 
 async def test_call_from_outside_a_saga_takes_a_spare_thread():

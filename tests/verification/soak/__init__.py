@@ -13,7 +13,7 @@ Every saga must end as its card demands, and these counts must be zero:
 
 These figures depend on the machine, and are only printed:
 
-* `ratio`: a burst's time divided by its ideal, which is the rounds of sleep on 15 threads, one async sleep, or the
+* `ratio`: a burst's time divided by its ideal, which is the rounds of sleep on 12 threads, one async sleep, or the
   API's rate. The ideal has no processor time, which dominates bursts of short or async steps.
 * `api_requests`: requests that the API received, including throttled ones.
 * `peak memory`: each process's resident memory, sampled four times a second.

@@ -12,9 +12,8 @@ from typing import NamedTuple
 from amends import AmendsError, SagaClient, SagaCompensated, embedded
 from tests.verification.soak.application import API_RATE, HOLDS, SALES, Order, pay, theatre
 
-FIRST_THREADS = 12
-THREADS = 15
-"""Of the default 16 threads, one step gets `FIRST_THREADS`, and this many once its calls succeed."""
+THREADS = 12
+"""One step gets this many of the default 16 threads."""
 DECLINED_EVERY = 25
 BOUND_S = 240
 """How much longer than its ideal a burst may take before its sagas count as unfinished."""
@@ -29,8 +28,7 @@ class Burst(NamedTuple):
 
     @property
     def ideal_s(self) -> float:
-        rounds = 1 + math.ceil((self.size - FIRST_THREADS) / THREADS)
-        threaded_s = rounds * self.work_s
+        threaded_s = math.ceil(self.size / THREADS) * self.work_s
         return {"sync": threaded_s, "async": self.work_s, "api": self.size / API_RATE}[self.kind]
 
 

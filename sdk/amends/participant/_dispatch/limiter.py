@@ -10,10 +10,7 @@ A method may hang on every thread that it gets. Unless it declares `concurrency`
 many threads stay free as it already holds, up to a quarter of the pool. Of 16 threads, a charge that hangs takes 12,
 its lookup 2 and its refund 1, which leaves one for the healthy methods. This limit has a name for each method, because
 the coordinator holds back all methods together that have named the same limit. The slots of a server's `capacity` are a
-second pool under the same rule.
-
-A method whose calls succeed at that limit is busy and does not hang. It leaves only one thread free, because a burst
-would otherwise take a third longer, and its last sagas might time out. A server's only method leaves none.
+second pool under the same rule. A server's only method leaves no spare room.
 """
 
 from __future__ import annotations
@@ -57,8 +54,6 @@ MAX_SAGA_WAITS = 1_000
 """Each handler that waits for a saga keeps a thread."""
 MAX_SPARE_THREADS = 8
 """A method leaves at most this many threads free, however large the pool is."""
-BUSY_S = 2.0
-"""A method counts as busy for this long after a success at its limit. The coordinator finds the new room by then."""
 WARN_AFTER_S = 1.0
 """A method is reported if spare room still keeps its calls out after this long. A short burst needs no warning."""
 
@@ -88,28 +83,26 @@ class _Usage:
     running: int = 0
     saga_waits: int = 0
     next_start_s: float = -math.inf
-    busy_until_s: float = -math.inf
     warn_at_s: float | None = None
 
     @property
     def active(self) -> int:
         return self.running - self.saga_waits
 
-    def is_full(self, now_s: float) -> bool:
-        most_spare = 1 if now_s < self.busy_until_s else MAX_SPARE_THREADS
-        return self.active >= self.limit.concurrency or self.lacks_spare_room(most_spare)
-
-    def lacks_spare_room(self, most_spare: int) -> bool:
+    @property
+    def is_full(self) -> bool:
+        if self.active >= self.limit.concurrency:
+            return True
         if self.pool is None:
             return False
 
         pool_size = self.pool.limit.concurrency
-        spare_count = min(self.active, pool_size // 4, most_spare)
+        spare_count = min(self.active, pool_size // 4, MAX_SPARE_THREADS)
         return spare_count > 0 and self.pool.active + spare_count >= pool_size
 
     def warn_of_spare_room(self, now_s: float) -> None:
         """Explain once why calls are turned away although the pool has room."""
-        if self.pool is None or self.pool.is_full(now_s) or not self.is_full(now_s):
+        if self.pool is None or self.pool.is_full or not self.is_full:
             return
 
         if self.warn_at_s is None:
@@ -141,12 +134,6 @@ class Permit:
     @property
     def usages(self) -> tuple[_Usage, ...]:
         return self.declared + self.threads
-
-    def record_success(self) -> None:
-        """Let the method use more of its pool, if it needs that. Call this before the release."""
-        for usage in self.usages:
-            if usage.lacks_spare_room(MAX_SPARE_THREADS):
-                usage.busy_until_s = _now_s(self) + BUSY_S
 
 
 class Limiter:
@@ -192,7 +179,7 @@ class Limiter:
         if not permit.is_held and (reached := self._take(permit)) is not None:
             now_s = _now_s(permit)
             reached.warn_of_spare_room(now_s)
-            is_rate = reached.limit.rate < math.inf and not reached.is_full(now_s)
+            is_rate = reached.limit.rate < math.inf and not reached.is_full
             rate = reached.limit.rate / RATE_MARGIN if is_rate else None
             delay_s = max(0.0, reached.next_start_s - now_s)
             raise LimitReachedError(reached.limit.name, delay_s, rate)
@@ -257,7 +244,7 @@ class Limiter:
         with self._lock:
             now_s = _now_s(permit)
             for usage in permit.usages:
-                if usage.is_full(now_s) or usage.next_start_s > now_s + 1e-6:  # a timer may fire that early
+                if usage.is_full or usage.next_start_s > now_s + 1e-6:  # a timer may fire that early
                     return usage
             for usage in permit.usages:
                 is_crowded = usage.saga_waits >= MANY_SAGA_WAITS and usage is not self._pool
@@ -292,7 +279,7 @@ class Limiter:
             permit = next(iter(first_queue))
             if (reached := self._take(permit)) is None:
                 first_queue.pop(permit).set_result(None)
-            elif not reached.is_full(_now_s(permit)):
+            elif not reached.is_full:
                 wake_s = min(wake_s, reached.next_start_s)
             if reached is not None or not first_queue:
                 del queues[0]

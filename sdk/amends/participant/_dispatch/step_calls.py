@@ -53,7 +53,7 @@ from amends.participant._dispatch.concurrency import (
 from amends.participant._dispatch.exception_reports import ExceptionReporter
 from amends.participant._dispatch.handler_contexts import BufferedContext
 from amends.participant._dispatch.late_results import LateResults
-from amends.participant._dispatch.limiter import Limiter, LimitReachedError, Permit
+from amends.participant._dispatch.limiter import Limiter, LimitReachedError
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
@@ -85,7 +85,7 @@ _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
 _MISTAKEN_FOR_REJECTIONS = ("ABORTED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")
 """Existing services refuse requests with these codes, but the coordinator retries them."""
 
-_Run: TypeAlias = Callable[[Call, StepContext | None], Awaitable[Verdict]]
+_Run: TypeAlias = Callable[[Call, StepContext], Awaitable[Verdict]]
 
 
 class MalformedStepError(Exception):
@@ -139,13 +139,12 @@ class StepCalls:
         try:
             step = self._step(call)
             method = call.method
-            run: _Run = self._run_within_limits if method.sync or method.limits else self._run_timed
+            run = self._run_within_limits if method.sync or method.limits else self._run_timed
             if step is None:
                 return await run(call, None)
 
             if self._capacity:  # A retry uses a slot even while it waits for its earlier attempt, which may hang.
                 slot = self.limiter.acquire_capacity(method, step, self._capacity)
-                run = partial(_run_in_slot, slot, run)
 
             while (other := self._keys.begin(step, method.name, call.request.sent)) is not None:
                 if method.sync:
@@ -217,7 +216,7 @@ class StepCalls:
         permit = await self.limiter.acquire(call.method, step)
         around_saga_wait.set(partial(self.limiter.saga_wait, permit))  # It does nothing after the release.
         try:
-            return _record_verdict(permit, await call.executor.run(self._run_timed(call, step)))
+            return await call.executor.run(self._run_timed(call, step))
         finally:
             self.limiter.release(permit)
 
@@ -347,16 +346,6 @@ def _refuse(call: Call, error: MalformedStepError | KeyInUseError) -> wire.Refus
     if isinstance(error, KeyInUseError):
         return wire.aborted(str(error))
     return wire.status(grpc.StatusCode.UNIMPLEMENTED, str(error))
-
-
-async def _run_in_slot(slot: Permit, run: _Run, call: Call, step: StepContext | None) -> Verdict:
-    return _record_verdict(slot, await run(call, step))
-
-
-def _record_verdict(permit: Permit, verdict: Verdict) -> Verdict:
-    if isinstance(verdict, Answer):
-        permit.record_success()
-    return verdict
 
 
 def _warn_of_late_success(call: Call, step: StepContext) -> None:
