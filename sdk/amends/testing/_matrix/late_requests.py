@@ -2,6 +2,9 @@
 
 For example, `create_account` times out, its compensation deletes nothing, and then the request creates the account.
 Steps that call the same method count as one, because a second `set_plan` overtakes the first in the same way.
+
+Another step's compensation may overtake a request too, as `delete_account` does a `set_plan` that has nothing to undo.
+The matrix cannot tell whether the two are related, so it drops that request if it is accepted, but never blames it.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from amends.errors import DefinitionError
-from amends.testing._matrix.faults import LOOKUP
+from amends.testing._matrix.faults import ACTION, COMPENSATION, LOOKUP
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -43,6 +46,7 @@ class LateRequests:
         self.delivered: set[str] = set()
         self._methods: dict[str, object] = {}
         self._calls = defaultdict[object, list["ObservedCall"]](list)
+        self._latest_undo_order = 0
 
     def watch(self, site: CallSite, attempt: ObservedCall, send: Send) -> Send:
         """Record an attempt, and wrap the function that delivers its request."""
@@ -51,15 +55,23 @@ class LateRequests:
         action_method = self._methods.setdefault(site.step, (site.participant, site.method))
         calls = self._calls[action_method]
         calls.append(attempt)
+        if site.direction == COMPENSATION:
+            self._latest_undo_order = attempt.order
 
         async def deliver() -> Answer:
-            if attempt.end_order is not None and calls[-1].key != attempt.key:
-                names = [_without_item(call.step) for call in calls]
-                if accepted := self.accepted.intersection(names):
-                    from amends_coordinator import rehearsal
+            if attempt.end_order is None:
+                return await send()
 
-                    self.dropped |= accepted
-                    return rehearsal.Answer(outcome=rehearsal.Outcome.NOT_SENT)
+            is_overtaken = calls[-1].key != attempt.key
+            follows_undo = site.direction == ACTION and attempt.order < self._latest_undo_order
+            names = [_without_item(call.step) for call in calls]
+            accepted = self.accepted.intersection(names)
+            if accepted and (is_overtaken or follows_undo):
+                from amends_coordinator import rehearsal
+
+                self.dropped |= accepted
+                return rehearsal.Answer(outcome=rehearsal.Outcome.NOT_SENT)
+            if is_overtaken:
                 self.delivered.add(names[0])
             return await send()
 

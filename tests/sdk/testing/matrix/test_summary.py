@@ -43,6 +43,15 @@ def test_a_risk_is_accepted_only_at_the_named_step():
     assert sign_ups(accept_late_requests=["welcome"]).run(LATE).late_steps == ("create",)
 
 
+def test_a_late_request_can_be_accepted_at_a_step_with_nothing_to_undo():
+    matrix = sign_ups(accept_late_requests=["welcome"])
+
+    result = matrix.run("sign_up/welcome/action/abort-then-late-arrival")
+
+    assert result.consistent
+    assert result.accepted_steps == ("welcome",)
+
+
 class RejectsRollbacks(Accounts):
     def audit(self, has_committed):
         if has_committed:
