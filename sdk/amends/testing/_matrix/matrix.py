@@ -672,7 +672,7 @@ def failures_of(test: MatrixCase, result: Result) -> list[FailedCase]:
     failures: list[FailedCase] = []
     for part in result.parts or (result,):
         replay = test.replay
-        if isinstance(test.case, LateCases) and replay:
+        if replay and isinstance(test.case, LateCases) and part.case.name != test.case.name:
             replay += f" --fault-case={shlex.quote(part.case.name)}"
         if not part.consistent:
             failures.append(failed_case(part, replay))

@@ -236,6 +236,14 @@ def test_named_cases_with_fixtures_do_not_explore_the_matrix(tmp_path):
     assert output.count("finding the cases") == len(runs_to_find_it), output
 
 
+def test_the_replay_command_of_a_named_case_names_it_once(tmp_path):
+    test = "test_money.py::test_accepted[sign_up/welcome/action/soft-abort]"
+
+    output = run_pytest(tmp_path, test, tests=SIGN_UP)
+
+    assert f"replay  python -m pytest '{test}' --fault-seed=0\n" in output, output
+
+
 def test_each_case_is_a_test_with_a_replay_command(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-v", "-k", "debit and action and lost and not always and not then", "--fault-seed=7")
 
