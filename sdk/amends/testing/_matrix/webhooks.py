@@ -262,7 +262,10 @@ class Provider:
 
         if error is not None:
             refusal = f"the webhook of {self.step} raised {type(error).__name__} on every delivery of an event"
-            self.controls.warn(f"{refusal}. If no repeat can succeed, acknowledge the event")
+            self.controls.warn(
+                f"{refusal}. If no repeat can succeed, acknowledge the event."
+                " If it plays a user's request, let it record the view's refusal instead of raising"
+            )
             self._advice = f"The handler kept raising {error!r}"
             # A handler may fail briefly. After a minute of failures, the event counts as delivered.
             self._delivered_s = min(self._delivered_s, begin_s + SHORT_TIMEOUT_S)
