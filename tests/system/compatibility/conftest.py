@@ -11,6 +11,7 @@ from tests.support.release import (
     SECOND_RELEASE,
     SEVENTH_RELEASE,
     SIXTH_RELEASE,
+    TENTH_RELEASE,
     THIRD_RELEASE,
     release_tree,
 )
@@ -65,6 +66,11 @@ def ninth_release():
     return release_tree(NINTH_RELEASE)
 
 
+@pytest.fixture(scope="session")
+def tenth_release():
+    return release_tree(TENTH_RELEASE)
+
+
 # CI always samples the last one, so that must be a release whose code differs from this checkout's.
 RELEASE_FIXTURES = [
     "release",
@@ -74,8 +80,9 @@ RELEASE_FIXTURES = [
     "fifth_release",
     "sixth_release",
     "seventh_release",
-    "ninth_release",
     "eighth_release",
+    "tenth_release",
+    "ninth_release",
 ]
 
 

@@ -20,7 +20,15 @@ PROGRAM = "tests.system.compatibility.unchanged_program"
 @pytest.mark.parametrize(
     "later_release",
     # CI runs the last one, so that must be a release whose code differs from this checkout's.
-    ["fourth_release", "fifth_release", "sixth_release", "seventh_release", "ninth_release", "eighth_release"],
+    [
+        "fourth_release",
+        "fifth_release",
+        "sixth_release",
+        "seventh_release",
+        "eighth_release",
+        "tenth_release",
+        "ninth_release",
+    ],
     indirect=True,
 )
 async def test_each_node_finishes_the_sagas_of_the_other(later_release, postgres_database, tmp_path):

@@ -17,7 +17,9 @@ def calls_of(tree, role, ledger_url):
     return sorted(subprocess.check_output(command, cwd=CHECKOUT, env=environment, text=True).splitlines())
 
 
-@pytest.mark.parametrize("recent_release", ["seventh_release", "ninth_release", "eighth_release"], indirect=True)
+@pytest.mark.parametrize(
+    "recent_release", ["seventh_release", "eighth_release", "tenth_release", "ninth_release"], indirect=True
+)
 def test_released_history_replays_without_repeating_a_step(recent_release, ledger_url):
     assert calls_of(recent_release, "begin", ledger_url) == [
         f"{saga_id} {call}"
