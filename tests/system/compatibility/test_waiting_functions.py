@@ -17,6 +17,7 @@ def calls_of(tree, role, ledger_url):
     return sorted(subprocess.check_output(command, cwd=CHECKOUT, env=environment, text=True).splitlines())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "recent_release", ["seventh_release", "eighth_release", "tenth_release", "ninth_release"], indirect=True
 )

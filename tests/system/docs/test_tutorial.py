@@ -64,11 +64,12 @@ def follow(terminal, page):
 
 
 @pytest.mark.timeout(600)
-def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(terminal, no_inference):
+@pytest.mark.parametrize("selection", ["--sample", pytest.param("", marks=pytest.mark.exhaustive, id="whole")])
+def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(selection, terminal, no_inference):
     for name in ("first-saga", "crash-recovery", "database", "fault-matrix", "saga-function"):
         follow(terminal, DOCS / "tutorial" / f"{name}.md")
     no_inference.check("box_office.py", "patient_sale.py", "-m amends.testing")
-    report = terminal.start(WHOLE_MATRIX).finish(bound_s=400)
+    report = terminal.start(f"{WHOLE_MATRIX} {selection}").finish(bound_s=400)
     cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", report).groups()
     assert int(cases) == int(consistent) > 20
 

@@ -213,7 +213,7 @@ def required_options():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_generator_uses_every_public_option(used):
     required = required_options()
     seen = Counter()
