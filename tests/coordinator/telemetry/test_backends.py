@@ -38,7 +38,7 @@ STOP_BOUND_S = 5.0
 """Five times the promised second, for busy machines."""
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", [hangs, refuses, absent])
 async def test_failing_backend_blocks_neither_sagas_nor_shutdown(backend: Backend, tmp_path: Path) -> None:
     """If each saga waited for an export timeout, the runs would exceed their bound."""

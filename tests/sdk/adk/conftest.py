@@ -1,4 +1,4 @@
-"""Silences ADK's notices about its own features, and samples large parameter products."""
+"""Silences ADK's notices about its own features, and samples the cases of each test."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.sdk.adk.processes import ADK_WARNINGS
 
 
 def pytest_collectstart(collector):
-    collector.add_marker(pytest.mark.sampled)
+    collector.add_marker(pytest.mark.sampled(1))
 
 
 def pytest_itemcollected(item):

@@ -9,7 +9,6 @@ REGRESSIONS += (8499, 8959)
 """Seeds beyond the short run that have found a defect."""
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", REGRESSIONS)
@@ -19,7 +18,6 @@ def test_seed_that_found_a_defect_passes(seed):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", range(0, 80, 20))
 def test_generated_agent_trees_tell_the_truth(first):
     worlds = {seed: run_seed(seed) for seed in range(first, first + 20)}

@@ -237,6 +237,7 @@ async def serving(language, version, database, tmp_path_factory):
         await process.kill()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("count", "first", "left"),
     [

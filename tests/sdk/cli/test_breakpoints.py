@@ -31,6 +31,7 @@ def worker(log, address, place=""):
         yield process
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "place",
     [

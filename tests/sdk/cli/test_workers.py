@@ -57,7 +57,7 @@ def test_workers_share_a_port_restart_and_stop(postgres_ledger, runner):
     assert ask(postgres_ledger, "SELECT released FROM node") == [(True,)] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_workers_drain_when_the_supervisor_is_killed(postgres_ledger):
     with serving(postgres_ledger) as supervisor:
         assert supervisor.stdout.readline().startswith("listening on ")

@@ -131,6 +131,7 @@ async def test_bulk_retry_can_be_stopped_and_repeated(page, site):
     assert sorted(site.vault.undone) == ["s1", "s2", "s3"]
 
 
+@pytest.mark.exhaustive
 async def test_operator_follows_a_waiter_to_its_holder(page, site):
     locking = Saga("locking", input=Note)
     locking.lock("line", locking.input.lines)

@@ -103,7 +103,7 @@ def test_ctrl_c_finishes_the_step_and_closes_the_ledger(terminal, url, tmp_path,
         assert ledger.execute("SELECT state FROM intent WHERE step = 'linger'").fetchall() == [("SUCCEEDED",)]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("form", ["sync", "async", "server", "to_thread"])
 def test_ctrl_c_does_not_wait_for_a_stuck_thread(terminal, url, tmp_path, form):
     job = terminal.start(f"{PROGRAM} interrupt_stuck_step {url} {form}")

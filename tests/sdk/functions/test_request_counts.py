@@ -33,6 +33,7 @@ def requests(monkeypatch):
     return counts
 
 
+@pytest.mark.sampled(1)
 @at_two_sizes
 @pytest.mark.parametrize("limit", [{"rate": 0.5}, {"concurrency": 1}, {}], ids=["rate", "concurrency", "outage"])
 @on_virtual_time

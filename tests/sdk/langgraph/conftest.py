@@ -16,7 +16,7 @@ from tests.support.scenarios.coordinator import in_process_coordinator
 
 
 def pytest_collectstart(collector):
-    collector.add_marker(pytest.mark.sampled)
+    collector.add_marker(pytest.mark.sampled(1))
 
 
 class Shop(Store):

@@ -201,6 +201,7 @@ async def test_step_that_hangs_does_not_fill_the_capacity(tmp_path, concurrency,
             assert [type(await each.wait()) for each in orders] == [Committed] * 8
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("declines", [False, True])
 async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
     """S2: the run outlasts two attempts."""

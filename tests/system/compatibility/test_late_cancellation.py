@@ -54,6 +54,7 @@ async def test_released_node_receives_the_cancellation(seventh_release, postgres
         await assert_cancellation_is_not_taken(old_client, handle, suspensions)
 
 
+@pytest.mark.exhaustive
 async def test_released_worker_continues_the_function(seventh_release, suspensions, tmp_path):
     async with in_process_coordinator(tmp_path) as node, races.serving_steps(node.address):
         async with serving("functions", races.functions, node.address):

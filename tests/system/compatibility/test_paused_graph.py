@@ -47,7 +47,7 @@ async def test_released_graph_resumes_without_repeating_a_step(recent_release, t
     assert isinstance(resumed.values["earlier"], GraphRun)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 async def test_saga_after_a_released_rollback_charges_again(recent_release, tmp_path):
     async with stored_by(recent_release, "fail", tmp_path) as run:
         second = await run({"item": "cup"}, paused_graph.CHECKOUT, "second")

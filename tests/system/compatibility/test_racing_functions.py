@@ -24,6 +24,7 @@ async def signal_during(client, function, saga_id, call, *names):
     return handle
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("released_parts", ["node and worker", "node", "worker"])
 async def test_released_behaviour_holds_and_its_histories_replay(released_parts, seventh_release, tmp_path):
     released = {"PYTHONPATH": python_path(seventh_release)}
@@ -70,6 +71,7 @@ async def start_batch(client, prefix):
     return {saga_id: function for saga_id, (function, *_) in batch.items()}
 
 
+@pytest.mark.exhaustive
 async def test_rolling_upgrade_finishes_every_saga(seventh_release, postgres_database, tmp_path):
     released = python_path(seventh_release)
     await migrate(postgres_database, "")
@@ -140,6 +142,7 @@ async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(eighth_releas
     assert not calls
 
 
+@pytest.mark.exhaustive
 async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_path, caplog):
     async with (
         node_process(tmp_path, f"sqlite:///{tmp_path / 'ledger.db'}", PYTHONPATH=python_path(eighth_release)) as node,
@@ -155,6 +158,7 @@ async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_p
     assert not calls["stoppable"]
 
 
+@pytest.mark.exhaustive
 async def test_check_names_a_saga_whose_pending_call_an_upgrade_would_withdraw(eighth_release, tmp_path):
     released = python_path(eighth_release)
     async with (

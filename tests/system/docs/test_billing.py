@@ -48,6 +48,7 @@ def test_readme_runs_without_inference(terminal, no_inference):
     no_inference.check("billing.app:app")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("saga", ["renewal", "payout"])
 def test_fault_matrices_pass(terminal, saga):

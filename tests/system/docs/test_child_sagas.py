@@ -49,6 +49,7 @@ def test_guide(terminal):
     terminal.run("amends export orders.py:order --out exported")
 
 
+@pytest.mark.exhaustive
 def test_signals_reach_parallel_children(terminal):
     terminal.copy(GUIDE)
     terminal.write("bulk_order.py", BULK_ORDER)

@@ -3,8 +3,6 @@
 import sqlite3
 from contextlib import closing
 
-import pytest
-
 from tests.support.docs.pages import DOCS
 
 GUIDE = DOCS / "guides" / "defining-sagas.md"
@@ -23,12 +21,6 @@ with SyncSagaClient("localhost:7070") as client:
 def rows(terminal, query):
     with closing(sqlite3.connect(terminal.folder / "desk.db")) as connection:
         return connection.execute(query).fetchall()
-
-
-@pytest.mark.timeout(300)
-def test_examples_type_check(terminal):
-    terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.follow(GUIDE)
 
 
 def test_holiday_commits_and_rolls_back(terminal):

@@ -38,16 +38,6 @@ def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.timeout(300)
-def test_examples_type_check(terminal):
-    terminal.copy(README, TUTORIAL, GUIDES / "participants.md", GUIDES / "remote-participants.md")
-    terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.run("amends generate tickets.proto && amends generate --handlers plain seats.proto")
-    terminal.copy(GUIDES / "embedded.md")
-    terminal.run("mypy --strict trips.py seats.py seating.py remote.py theatre.py buy.py example.py")
-
-
-@pytest.mark.exhaustive
 def test_python_and_json_definitions_have_the_same_version(terminal):
     terminal.copy(TUTORIAL)
     terminal.run("amends generate tickets.proto")

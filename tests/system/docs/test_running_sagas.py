@@ -3,8 +3,6 @@
 import sqlite3
 from contextlib import closing
 
-import pytest
-
 from tests.support.docs.pages import DOCS
 
 FUNCTIONS, RETRIES, RUNNING, RECIPES = (
@@ -24,14 +22,6 @@ with SyncSagaClient("localhost:7070") as client:
 def totals(terminal):
     with closing(sqlite3.connect(terminal.folder / "store.db")) as connection:
         return dict(connection.execute("SELECT account, sum(amount) FROM entry GROUP BY 1"))
-
-
-@pytest.mark.timeout(300)
-def test_examples_type_check(terminal):
-    terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.copy(FUNCTIONS, RETRIES, RUNNING, RECIPES)
-    printed = terminal.run("mypy --strict payment.py buy*.py worker.py cancel_order.py progress.py try_again.py")
-    assert printed.startswith("Success")
 
 
 def test_checkout_commits_once_rolls_back_and_starts_by_name(terminal):

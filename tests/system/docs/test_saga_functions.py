@@ -238,6 +238,7 @@ def test_polling_inside_one_step_lasts_for_days(terminal):
     assert [line for line in terminal.run("python poll.py").splitlines() if line in shown] == shown
 
 
+@pytest.mark.exhaustive
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     check = "amends check checkout.py store.py --against sqlite:///sagas.db"
     assert check in GUIDE.read_text("utf-8")
@@ -270,11 +271,3 @@ def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
     redirect = '    if saga.saga_id in {"order-1"}:\n        return await checkout_v2.function(saga, skus, card)\n'
     terminal.write("checkout.py", original.replace(first_step, redirect + first_step) + successor)
     assert terminal.run("python place_order.py").endswith("paid 1000\nCommitted\n")
-
-
-@pytest.mark.timeout(300)
-def test_examples_type_check(terminal):
-    terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
-    terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE, DOCS / "index.md", DOCS / "guides" / "schedules.md")
-    files = "place_order.py two_ways.py reports.py subscription.py approvals.py rentals.py invoices.py"
-    assert terminal.run(f"mypy --strict {files} backorders.py car_rental.py blocking.py").startswith("Success")

@@ -134,6 +134,7 @@ def django_project(terminal, postgres, postgres_database):
     return terminal
 
 
+@pytest.mark.exhaustive
 def test_two_workers_share_a_module_level_asyncpg_engine_and_a_database(store):
     output = store.run(f"python -m pytest -p no:django -n 2 test_store.py {SOME_CASES}")
     assert "7 passed" in output
@@ -168,6 +169,7 @@ def test_django_world_refuses_to_empty_a_real_database_whatever_its_name(django_
     assert "would empty 'test_shop.db', which is not a test database" in output
 
 
+@pytest.mark.exhaustive
 def test_orm_call_on_the_event_loop_points_to_the_recipe(django_project):
     tests = named_files(PAGE)["test_orders.py"]
     django_project.write("test_orders.py", tests.replace("def check", "async def check"))

@@ -157,7 +157,6 @@ async def test_agents_after_the_commit_cannot_change_it(chat, calls, options, er
     assert error in chat.state["saga_after_error"] if error else "saga_after_error" not in chat.state
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("last", ["b", "rejected"])
 @with_chat
 async def test_crash_at_any_event_sends_one_message(chat, last):

@@ -502,7 +502,7 @@ async def test_service_with_methods_and_a_barrier_builds_without_its_database(sh
     assert [each.amount for each in shop.seen] == [100]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_fault_matrix_passes(shop):
     saga = shop.paying(Partial, timeout=timedelta(minutes=1))
     saga.wait_for("reply", Note)

@@ -16,6 +16,7 @@ def test_named_case_runs_only_the_path_in_its_name():
     assert matrix.run(case).met
 
 
+@pytest.mark.exhaustive
 def test_sample_reaches_a_second_fallback_that_only_a_scenario_has():
     names = {case.name for case in bookings([]).sample()}
     path = "booking/vip/seat-rejected/standing-rejected"

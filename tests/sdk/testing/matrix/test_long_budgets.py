@@ -116,6 +116,7 @@ def test_handler_that_fails_by_itself_can_recover_late_in_its_budget():
     assert len(vendor.times_s) < 130
 
 
+@pytest.mark.exhaustive
 def test_heartbeats_that_end_a_skip_do_not_spend_the_budget():
     vendor = Vendor(Retry(total_timeout=400 * SECOND, maximum_delay=SECOND), form="program", down_s=300)
 

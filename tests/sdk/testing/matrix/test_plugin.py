@@ -176,6 +176,7 @@ def test_checkout(fault_case, day, tmp_path):
 """
 
 
+@pytest.mark.exhaustive
 def test_a_failed_discovered_case_hides_the_output_of_the_others_and_replays_alone(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-k", "discovered", tests=ONE_DISCOVERED_CASE_FAILS)
     assert output.count("a world logs") == output.count("a world prints") == 0, output
@@ -215,6 +216,7 @@ def test_the_failures_of_xdist_workers_get_one_report_for_each_cause(tmp_path):
     assert junit.count("timeline, in virtual seconds") >= junit.count("<failure") > 2
 
 
+@pytest.mark.exhaustive
 def test_discovered_cases_run_on_after_a_failure_and_show_progress(tmp_path):
     output = run_pytest(tmp_path, "-k", "accepted", tests=SIGN_UP)
 

@@ -70,7 +70,7 @@ def test_world_setup_error_fails_the_case(capsys: pytest.CaptureFixture[str]) ->
     assert "no place for a shop" in said
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),

@@ -142,6 +142,7 @@ def check(tmp_path):
     return run
 
 
+@pytest.mark.exhaustive
 async def test_compatible_edits_pass_and_the_older_function_must_stay(check, ledger):
     edits = SUCCESSOR | {
         "# more input": 'note: str = ""',

@@ -128,6 +128,7 @@ async def test_unreliable_participant(tmp_path: Path) -> None:
         await verify_all(here.client, steps)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.crash
 async def test_unreliable_participant_and_killed_coordinator(tmp_path: Path) -> None:
     """S1 to S6, S8, L1."""

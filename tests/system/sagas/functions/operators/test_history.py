@@ -80,6 +80,7 @@ async def test_the_cli_and_the_console_tell_what_happened_in_order(cli, browser)
     assert MARKUP not in page
 
 
+@pytest.mark.exhaustive
 @pytest.mark.console
 @pytest.mark.usefixtures("activated")
 async def test_a_browser_opens_the_folded_turns_and_the_function_runs(node):
