@@ -143,6 +143,7 @@ def test_saga_tokens_round_trip(instant: int, saga_id: str) -> None:
     checks.raise_if_any()
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_arbitrary_token_is_decoded_or_refused(token: str) -> None:
     checks = Checks()

@@ -357,6 +357,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_values_of_every_kind_travel_both_ways(shop):
     questions = {Signal(f"echo{n}", hint, reply=hint): value for n, (hint, value) in enumerate(VALUES)}

@@ -29,7 +29,7 @@ either_side = pytest.mark.parametrize("is_past_pivot", [False, True])
 def failing_step(shop, error):
     @shop.service.step
     async def fail(item: Item) -> Item:
-        raise error
+        raise error.with_traceback(None)  # Otherwise each attempt would lengthen the traceback that is logged.
 
     @fail.compensate
     async def undo_failed(item: Item, _response: Item | None) -> None:

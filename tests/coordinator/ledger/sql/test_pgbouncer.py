@@ -67,6 +67,7 @@ async def test_nodes_share_the_pool_and_fence_each_other(postgres, postgres_ledg
         await second.close()
 
 
+@pytest.mark.slow
 async def test_statement_pooling_is_refused(postgres, postgres_ledger):
     with (
         pgbouncer(postgres, postgres_ledger, mode="statement") as url,

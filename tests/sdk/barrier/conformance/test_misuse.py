@@ -89,6 +89,7 @@ async def test_unsupported_database(participant: BarrierParticipant, caplog: pyt
     assert participant.database.rows() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["sqlalchemy", "greenlet"])
 @pytest.mark.parametrize("package", ["barrier", "outbox"])
 def test_missing_extra_is_named(package: str, missing: str) -> None:
