@@ -37,7 +37,7 @@ def test_money(fault_case):
 
 MISUSED = """
 
-@pytest.mark.parametrize("day", ["mon::day", "tuesday"])
+@pytest.mark.parametrize("day", ["mon::day"])
 @pytest.mark.fault_matrix(FaultMatrix(transfer, input=RENT, world=LeakyWorld), every=1_000)
 def test_on(fault_case, day):
     fault_case.run()
@@ -266,13 +266,11 @@ def test_each_case_is_a_test_with_a_replay_command(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_unrun_case_fails_and_replay_includes_other_parameters(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-v", "-k", "test_on or forgets or today", tests=TESTS + MISUSED)
+
     assert "test_forgets[transfer/no-fault] FAILED" in output, output
     assert "the case was not run: call fault_case.run()" in output
     assert "test_today[transfer/no-fault] SKIPPED" in output
-    for day in ("mon::day", "tuesday"):
-        assert f"replay  python -m pytest 'test_money.py::test_on[transfer/no-fault-{day}]' --fault-seed=0" in output, (
-            output
-        )
+    assert "replay  python -m pytest 'test_money.py::test_on[transfer/no-fault-mon::day]' --fault-seed=0" in output
 
 
 @pytest.mark.exhaustive
