@@ -106,7 +106,7 @@ def test_one_kill_at_any_point_changes_nothing(kind):
 def ignore_unasked_steps(run):
     """Discard the outcomes of the recorded steps that a run has not asked for, as if they were cancelled sleeps."""
     for name in run.history.unasked:
-        run.asked[name] = AskedWait(name, wait=None)
+        run.asked[name] = AskedWait.of(name, timeout=None, end_time=None, past_pivot=False)
         run.asked[name].outcome.cancel()
     run.history.unasked.clear()
 
