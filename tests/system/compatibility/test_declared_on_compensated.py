@@ -58,7 +58,6 @@ async def old(seventh_release, postgres_database, tmp_path):
     await node.kill()
 
 
-@pytest.mark.exhaustive
 async def test_they_wait_for_the_upgrade_unlike_compensation_false(old, postgres_database, tmp_path):
     await old.start()
     async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new, SagaClient(old.address) as client:

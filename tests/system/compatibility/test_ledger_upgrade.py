@@ -123,7 +123,6 @@ async def test_released_ledger_opens_and_its_sagas_finish(each_release, ledger_u
     assert effects == dict.fromkeys([*SAGAS, "new"], 2)
 
 
-@pytest.mark.exhaustive
 async def test_released_coordinator_never_runs_beside_new_nodes(release, postgres_database, tmp_path):
     """S7: an application's table keeps `alembic_version` in place, so the release's own schema check passes."""
     url = postgres_database

@@ -99,7 +99,6 @@ async def system(database, postgres_database, tmp_path):
         yield await stack.enter_async_context(SagaClient(nodes)), bank, processes
 
 
-@pytest.mark.exhaustive
 async def test_each_payee_is_paid_once_or_gets_everything_back(system, database):
     """S3 and S4: a block is undone whole and once, and no other block with it."""
     client, bank, processes = system
