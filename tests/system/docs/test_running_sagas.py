@@ -5,9 +5,9 @@ from contextlib import closing
 
 from tests.support.docs.pages import DOCS
 
-FUNCTIONS, RETRIES, RUNNING, RECIPES = (
-    DOCS / "guides" / f"{name}.md" for name in ("saga-functions", "retries", "running-sagas", "recipes")
-)
+FUNCTIONS = DOCS / "guides" / "saga-functions.md"
+RUNNING = DOCS / "guides" / "running-sagas.md"
+RECIPES = DOCS / "guides" / "recipes.md"
 
 START_BY_NAME = """
 from amends import SyncSagaClient
