@@ -72,12 +72,13 @@ Out = TypeVar("Out")
 T = TypeVar("T")
 W = TypeVar("W", bound=World)
 
-NOT_RESET = (
-    "races and discovered cases were skipped, because they run the saga several times and the world keeps the data of "
-    "earlier runs; reset all data in the world, not in a fixture"
+# A world that keeps its data looks the same as a failure that needs no fault, so the hint names both.
+NOT_RESET_HINT = (
+    "a later plain commit or rollback fails its checks. Either the saga or the check has a bug that needs no fault, or "
+    "the world keeps the data of earlier runs. In that case, reset all data in the world, not in a fixture"
 )
 
-NOT_RESET_HINT = "the world seems to keep the data of earlier runs; reset all data in the world, not in a fixture"
+NOT_RESET = f"races and discovered cases were skipped, because they run the saga several times, and {NOT_RESET_HINT}"
 
 
 class FaultMatrix(Generic[In, Out]):

@@ -457,6 +457,18 @@ def test_case_of_several_runs_is_skipped_if_only_a_fixture_resets_the_world(tmp_
     assert "never triggered" not in output
 
 
+def test_check_that_always_fails_is_not_blamed_on_old_data_alone(tmp_path):
+    tests = RESET_BY_A_FIXTURE.replace("sum(holds.values()) ==", "-1 ==").replace("=theatre", "=emptied_theatre")
+
+    output = run_pytest(tmp_path, "-k", "not test_two and (no-fault or discovered-cases)", tests=tests)
+
+    assert "2 failed" in output, output
+    hints = [line for line in output.splitlines() if "data of earlier runs" in line]
+    assert any(hint.startswith("test_one:") for hint in hints), output
+    assert any(hint.startswith("test_emptied:") for hint in hints), output
+    assert all("Either the saga or the check has a bug" in hint for hint in hints), output
+
+
 @pytest.mark.exhaustive
 def test_arguments_that_released_versions_ignored_get_a_warning(tmp_path):
     tests = SKIPS_A_STEP.replace("sales())", "sales(), 9, seed=7)")
