@@ -74,8 +74,8 @@ W = TypeVar("W", bound=World)
 
 # A world that keeps its data looks the same as a failure that needs no fault, so the hint names both.
 NOT_RESET_HINT = (
-    "a later plain commit or rollback fails its checks. Either the saga or the check has a bug that needs no fault, or "
-    "the world keeps the data of earlier runs. In that case, reset all data in the world, not in a fixture"
+    "a simple commit or rollback fails the check. Either the saga or the check has a bug, or the world keeps the data "
+    "of earlier runs. Reset all data in the world, not in a fixture"
 )
 
 NOT_RESET = f"races and discovered cases were skipped, because they run the saga several times, and {NOT_RESET_HINT}"
