@@ -40,6 +40,8 @@ MARGIN = 0.1
 """How far a count of bytecodes may exceed its record. Runs on an idle machine differ by about 2%."""
 TRAFFIC_MARGIN = 1.0
 """How many more statements or messages a saga may need. Batches share them, so a small count can double by chance."""
+UNRECORDED = {f"{case}_statements" for case in ("function", "dataclass_function", *TRANSACTIONS)}
+"""Timing decides how many saga functions share a write, so these counts vary by more than their margin."""
 WAVES = 4
 """Each round starts this many groups of sagas, one after the other."""
 LAYER = re.compile(r"/(amends_coordinator|sdk/amends)/(\w+)[\w/]*\.py$")
@@ -142,6 +144,11 @@ def print_functions(counted: Round, sagas: int, limit: int) -> None:
             print(f"{process} {totals[key] / sagas:7.0f} {calls / sagas:6.1f} {short}:{name}")
 
 
+def limits_of(figures: Figures) -> Figures:
+    """Return the totals that are steady enough to record."""
+    return {name: value for name, value in figures.items() if "." not in name and name not in UNRECORDED}
+
+
 def excesses(figures: Mapping[str, float], recorded: Mapping[str, float]) -> list[str]:
     """Describe each figure that exceeds its recorded value by more than its margin."""
     return [
@@ -174,7 +181,7 @@ def main() -> None:
     records = json.loads(RECORD.read_text())
     is_standard = all(options[name] == parser.get_default(name) for name in ("in_flight", "postgres", "source"))
     if record and is_standard:
-        records.setdefault(PYTHON, {}).update({name: value for name, value in figures.items() if "." not in name})
+        records.setdefault(PYTHON, {}).update(limits_of(figures))
         RECORD.write_text(json.dumps(records, indent=2) + "\n")
     elif record:
         sys.exit("--record needs the default --in-flight, --postgres and --source")

@@ -19,6 +19,12 @@ def test_file_belongs_to_its_package(file, layer):
     assert bench_cost.layer_of(file) == layer
 
 
+def test_record_leaves_out_counts_that_depend_on_timing():
+    figures = {"declared_statements": 1.2, "function_statements": 3.2, "transactions_statements": 30}
+
+    assert bench_cost.limits_of(figures) == {"declared_statements": 1.2}
+
+
 def test_only_a_count_above_its_margin_is_an_excess():
     recorded = {"a_bytecodes": 1_000, "b_bytecodes": 1_000, "a_statements": 2, "b_statements": 2, "not_run": 1}
     figures = {"a_bytecodes": 1_050, "b_bytecodes": 1_200, "a_statements": 2.5, "b_statements": 4}
