@@ -33,6 +33,19 @@ RELEASES = (
     NINTH_RELEASE,
     TENTH_RELEASE,
 )
+# CI always samples the last one, so that must be a release whose code differs from this checkout's.
+RELEASE_FIXTURES = [
+    "release",
+    "second_release",
+    "third_release",
+    "fourth_release",
+    "fifth_release",
+    "sixth_release",
+    "seventh_release",
+    "eighth_release",
+    "tenth_release",
+    "ninth_release",
+]
 CHECKOUT = Path(__file__).resolve().parents[2]
 TREES = CHECKOUT / ".pytest_tmp" / "releases"
 

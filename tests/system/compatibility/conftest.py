@@ -8,6 +8,7 @@ from tests.support.release import (
     FIRST_RELEASE,
     FOURTH_RELEASE,
     NINTH_RELEASE,
+    RELEASE_FIXTURES,
     SECOND_RELEASE,
     SEVENTH_RELEASE,
     SIXTH_RELEASE,
@@ -69,21 +70,6 @@ def ninth_release():
 @pytest.fixture(scope="session")
 def tenth_release():
     return release_tree(TENTH_RELEASE)
-
-
-# CI always samples the last one, so that must be a release whose code differs from this checkout's.
-RELEASE_FIXTURES = [
-    "release",
-    "second_release",
-    "third_release",
-    "fourth_release",
-    "fifth_release",
-    "sixth_release",
-    "seventh_release",
-    "eighth_release",
-    "tenth_release",
-    "ninth_release",
-]
 
 
 @pytest.fixture(params=RELEASE_FIXTURES)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.ledger.servers import ask
 from tests.support.processes import CHECKOUT, spawn_async
-from tests.support.release import migrate, python_path
+from tests.support.release import RELEASE_FIXTURES, migrate, python_path
 from tests.support.scenarios.processes import Process, coordinator
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -17,20 +17,7 @@ PROGRAM = "tests.system.compatibility.unchanged_program"
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize(
-    "later_release",
-    # CI runs the last one, so that must be a release whose code differs from this checkout's.
-    [
-        "fourth_release",
-        "fifth_release",
-        "sixth_release",
-        "seventh_release",
-        "eighth_release",
-        "tenth_release",
-        "ninth_release",
-    ],
-    indirect=True,
-)
+@pytest.mark.parametrize("later_release", RELEASE_FIXTURES[3:], indirect=True)
 async def test_each_node_finishes_the_sagas_of_the_other(later_release, postgres_database, tmp_path):
     released = {"PYTHONPATH": python_path(later_release)}
 
