@@ -39,7 +39,7 @@ STOP_BOUND_S = 5.0
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("backend", [hangs, refuses, absent])
+@pytest.mark.parametrize("backend", [absent, refuses, hangs])
 async def test_failing_backend_blocks_neither_sagas_nor_shutdown(backend: Backend, tmp_path: Path) -> None:
     """If each saga waited for an export timeout, the runs would exceed their bound."""
     async with backend() as endpoint, raw_steps() as participant:

@@ -241,11 +241,11 @@ async def serving(language, version, database, tmp_path_factory):
 @pytest.mark.parametrize(
     ("count", "first", "left"),
     [
-        (INITIAL_POINTS, "lose the reply", 0),
         (5, "lose the reply", INITIAL_POINTS),
+        (INITIAL_POINTS, "lose the reply", 0),
         (5, "lose the request", INITIAL_POINTS),
     ],
-    ids=["declined", "accepted", "never arrived"],
+    ids=["accepted", "declined", "never arrived"],
 )
 async def test_replay_settles_an_unanswered_action(proxied, is_early_release, count, first, left):
     end, points = await proxied.play(definition(), count, first)

@@ -83,7 +83,7 @@ def started_ticks(begin, *, days, catch_up_hours=1, outage_s=0, cron="30 2 * * *
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("cron", ["30 2 * * *", "15 30 2 * * *"])
+@pytest.mark.parametrize("cron", ["15 30 2 * * *", "30 2 * * *"])
 def test_a_daily_tick_starts_once_when_the_clocks_change(cron):
     assert started_ticks("2025-03-29", days=3, cron=cron) == [(29, "01:30"), (30, "01:00"), (31, "00:30")]
     assert started_ticks("2025-10-25", days=3, cron=cron) == [(25, "00:30"), (26, "00:30"), (27, "01:30")]

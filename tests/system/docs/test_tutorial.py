@@ -12,7 +12,7 @@ from tests.support.docs.pages import BLOCK, DOCS, TUTORIAL, apply_diff, matches
 
 pytestmark = pytest.mark.slow
 
-WHOLE_MATRIX = "python -m amends.testing faults:SALE"
+MATRIX_COMMAND = "python -m amends.testing faults:SALE"
 UNAUTHORIZED_TUTORIAL = """
 import httpx
 
@@ -69,7 +69,7 @@ def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(sel
     for name in ("first-saga", "crash-recovery", "database", "fault-matrix", "saga-function"):
         follow(terminal, DOCS / "tutorial" / f"{name}.md")
     no_inference.check("box_office.py", "patient_sale.py", "-m amends.testing")
-    report = terminal.start(f"{WHOLE_MATRIX} {selection}").finish(bound_s=400)
+    report = terminal.start(f"{MATRIX_COMMAND} {selection}").finish(bound_s=400)
     cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", report).groups()
     assert int(cases) == int(consistent) > 20
 
