@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 VERSION_TABLE = "amends_version"
 
-REVISION = "0024"
+REVISION = "0025"
 """The newest revision in `migrations`."""
 
 ACTIVE = "(state NOT IN ('COMMITTED', 'COMPENSATED') OR due_time IS NOT NULL)"
@@ -56,6 +56,9 @@ UNPURGED = (
 
 With `IN`, SQLite would choose another index. With `NOT IN`, it would build a temporary table for every row written.
 """
+
+UNRELEASED = "NOT released"
+"""Nodes that run or may still own sagas. Every other row is a former process, of which a ledger has any number."""
 
 EPOCH = "1970-01-01 00:00:00.000000"
 """The placeholder in an added column until its migration fills it."""
@@ -172,6 +175,12 @@ node = Table(
         comment="Its role and its connection's search_path, as JSON; empty: it was given the schema; null: unknown.",
     ),
     _added("lines", Text(), "[]", "The summaries of its lines of queued calls, as JSON."),
+    Column(
+        "settings",
+        Text(),
+        comment="Its ledger name and the other settings that nodes must share, as JSON; null: it recorded none.",
+    ),
+    _index_where("ix_node_unreleased", UNRELEASED, "node_id"),
     comment="The incarnations of coordinator processes that ever held this ledger.",
 )
 
@@ -368,6 +377,7 @@ intent = Table(
     _instant("updated_time", "When it was last written (UTC)."),
     _added("error_metadata", Text(), "", "The last error's metadata in a client-driven saga, as JSON."),
     _added("spent_attempts", Integer(), "0", "The attempts charged to maximum_attempts."),
+    Column("progress", Text(), comment="What a long step has last reported, as JSON; null: nothing."),
     comment="One row per call that may be made: written before it leaves, and what is known of it since.",
 )
 

@@ -124,6 +124,7 @@ CREATE TABLE intent (
     participant VARCHAR(128) DEFAULT '' NOT NULL,
     error_metadata TEXT DEFAULT '' NOT NULL,
     spent_attempts INTEGER DEFAULT '0' NOT NULL,
+    progress TEXT,
     CONSTRAINT pk_intent PRIMARY KEY (saga_id, step, direction),
     CONSTRAINT fk_intent_saga_id FOREIGN KEY(saga_id) REFERENCES saga (id)
 );
@@ -164,6 +165,7 @@ CREATE TABLE "node" (
     application TEXT DEFAULT 'null' NOT NULL,
     login TEXT,
     lines TEXT DEFAULT '[]' NOT NULL,
+    settings TEXT,
     CONSTRAINT pk_node PRIMARY KEY (node_id)
 );
 CREATE TABLE amends_compatibility (
@@ -217,8 +219,8 @@ CREATE TABLE "audit_entry" (
     CONSTRAINT pk_audit_entry PRIMARY KEY (id),
     CONSTRAINT fk_audit_entry_saga_id FOREIGN KEY(saga_id) REFERENCES saga (id)
 );
-CREATE INDEX ix_audit_entry_created ON audit_entry (created_time, id);
 CREATE INDEX ix_audit_entry_saga_id ON audit_entry (saga_id);
+CREATE INDEX ix_audit_entry_created ON audit_entry (created_time, id);
 CREATE TABLE amends_paused_saga (
     saga_id VARCHAR(128) NOT NULL,
     paused_time DATETIME NOT NULL,
@@ -251,5 +253,6 @@ CREATE TABLE amends_lock_check (
     CONSTRAINT pk_amends_lock_check PRIMARY KEY (saga_id, is_waiting)
 );
 CREATE INDEX ix_amends_lock_check_order ON amends_lock_check (is_waiting, created_time, saga_id);
+CREATE INDEX ix_node_unreleased ON node (node_id) WHERE NOT released;
 INSERT INTO "amends_compatibility" VALUES('0006',0,NULL,'');
-INSERT INTO "amends_version" VALUES('0024');
+INSERT INTO "amends_version" VALUES('0025');
