@@ -526,7 +526,7 @@ _ADVICE = {
 }
 
 # gRPC reveals the origin of a status only in its message.
-_NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution failed|errors resolving")
+NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution failed|errors resolving")
 _HTTP_STATUS = re.compile(r"http2 header with status: (\d+)")
 _PERMANENT_HTTP_STATUSES = ("400", "401", "403", "413", "431")
 """Every other status is retried. That includes 404, which nginx sends on a timeout if its error page is missing."""
@@ -556,7 +556,7 @@ def _classify(code: StatusCode, text: str, target: str, *, secure: bool) -> tupl
     """Return a reason and a message for a status from gRPC or a proxy. The coordinator's own errors have a reason."""
     match = _HTTP_STATUS.search(text)
     http_status = match[1] if match else None
-    if code is StatusCode.UNAVAILABLE and _NOT_CONNECTED.search(text):
+    if code is StatusCode.UNAVAILABLE and NOT_CONNECTED.search(text):
         advice = tls_cause(text, secure=secure) or _unreachable_advice(target)
         return "NO_COORDINATOR", f"no coordinator answers at {target}; {advice}"
     if code is StatusCode.DEADLINE_EXCEEDED:

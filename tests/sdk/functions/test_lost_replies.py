@@ -5,6 +5,7 @@ import json
 import ssl
 import urllib.error
 import urllib.request
+from datetime import timedelta
 from functools import partial
 
 import aiohttp
@@ -18,6 +19,8 @@ import trustme
 
 from amends import Rejected, Retry, RunningSaga, Service
 from amends.participant._dispatch.user_functions import action_of
+from amends.testing import Rehearsal
+from amends.v1 import saga_pb2
 from tests.sdk.functions.lossy_server import (
     HALF_A_BODY,
     OK,
@@ -292,6 +295,59 @@ def test_grpc_decline_is_a_rejection(post, code, warned):
 
     assert is_rejection(error)
     assert ("after gRPC status" in "".join(warned)) == (code is grpc.StatusCode.RESOURCE_EXHAUSTED)
+
+
+@each_grpc_client
+@pytest.mark.parametrize(
+    "message", [b"overloaded", b"charged, but the mailer failed to connect to all addresses"], ids=["own", "quoted"]
+)
+def test_unavailable_from_a_server_is_no_rejection(post, message):
+    reply = headers_frame(GRPC_OK | {b"grpc-status": b"14", b"grpc-message": message})
+    with serving(reply, stall, read=read_grpc) as server:
+        error = error_of(post, server.address)
+
+    assert error.details() == message.decode()
+    assert not is_rejection(error)
+
+
+@each_grpc_client
+def test_refused_grpc_connection_is_a_rejection(post):
+    error = error_of(post, CLOSED_ADDRESS)
+
+    assert is_rejection(error)
+    assert is_rejection(error, grpc.RpcError)
+
+
+@pytest.mark.parametrize(
+    ("make_cause", "rolls_back"),
+    [
+        (ConnectionRefusedError, True),
+        (partial(error_of, with_grpc, CLOSED_ADDRESS), True),
+        (ConnectionResetError, False),
+    ],
+    ids=["refused socket", "refused channel", "reset socket"],
+)
+@on_virtual_time
+async def test_pivot_rolls_back_only_if_its_connection_never_opened(make_cause, rolls_back):
+    """S6."""
+    cause = make_cause()
+    service = Service("lost.Payments", barrier=False)
+
+    @service.step(rejects=PaymentError)
+    async def pay(item: Item) -> None:
+        raise PaymentError from cause
+
+    @service.saga(timeout=timedelta(hours=1))
+    async def checkout(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot(pay(item))
+
+    async with Rehearsal({"shop": [service]}) as rehearsal:
+        handle = await rehearsal.client.start(checkout(Item()))
+        await asyncio.sleep(900)
+        saga = await handle.get()
+
+    assert (saga.state == saga_pb2.Saga.STATE_COMPENSATED) == rolls_back
+    assert saga.attention_required != rolls_back
 
 
 def test_status_is_read_from_the_class_that_rejects_names():

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any
 
+from amends._client.transport import NOT_CONNECTED
 from amends._definition.step_declarations import LOST_REPLY_ERRORS
 from amends._shared.optional_classes import is_any_of
 from amends._shared.tracing import exception_message
@@ -38,7 +39,7 @@ _LIBRARY_ERRORS = (
 )
 _UNSENT_SUBCLASSES = ("aiohttp.ClientConnectorError", "ssl.SSLCertVerificationError")
 _GATEWAY_STATUSES = (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
-_GRPC_CODES = ("CANCELLED", "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "UNKNOWN")
+_GRPC_CODES = ("CANCELLED", "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "UNKNOWN")
 
 
 def exception_chain(error: BaseException) -> list[BaseException]:
@@ -89,6 +90,9 @@ def _is_transport_error(error: Any) -> bool:
         return bool(error.status < HTTPStatus.MULTIPLE_CHOICES)
     if is_any_of(error, *_LIBRARY_ERRORS):
         return not is_any_of(error, *_UNSENT_SUBCLASSES)
+    if _grpc_code(error) == "UNAVAILABLE":
+        # Only the text says that no connection was opened. If gRPC changes that text, the outcome is merely unknown.
+        return not NOT_CONNECTED.match(error.details() or "")
     return isinstance(error, OutcomeUnknownError) or _grpc_code(error) in _GRPC_CODES
 
 
