@@ -181,6 +181,12 @@ def test_ten_times_the_orders_make_at_most_three_times_the_attempts(storm):
     assert sum(map(len, storm.orders)) <= 3 * sum(map(len, small.orders))
 
 
+def test_calls_just_over_the_threshold_see_an_early_result_promptly():
+    crowd = rehearse(budget.RETRY_STORM_CALLS + 5, outage_s=0.5)
+
+    assert max(times_s[-1] for times_s in crowd.orders) < 2
+
+
 def test_calls_up_to_the_threshold_keep_their_exact_times(storm, monkeypatch):
     count = budget.RETRY_STORM_CALLS
     with_rule = rehearse(count, outage_s=15)
