@@ -240,3 +240,86 @@ def test_halt_does_not_block_the_compensation_that_a_terminated_one_waits_for() 
           saga COMPENSATED
         """,
     )
+
+
+STALE_AFTER_AN_ERROR = """
+    start
+      call reserve action #1
+    reserve OK
+      reserve action SUCCEEDED
+      call check action #1
+    check NOT_FOUND
+      check action REJECTED
+      saga COMPENSATING, NOT_FOUND of check
+      call reserve compensation #1
+    reserve compensation UNAVAILABLE
+      reserve compensation waits until 4s
+    wake
+      call reserve compensation #2
+"""
+PATIENT = retry(total_s=100, refusals=10)
+
+
+def test_compensation_is_retried_after_an_error_and_a_stale_answer() -> None:
+    """S4: the NOT_FOUND comes from a lagging replica, so the seat is still held."""
+    saga = play(
+        saga_of(step("reserve", budget=PATIENT), read("check")),
+        STALE_AFTER_AN_ERROR
+        + """
+    reserve compensation NOT_FOUND
+      reserve compensation waits until 7s
+    wake
+      call reserve compensation #3
+    reserve compensation OK
+      reserve compensation SUCCEEDED
+      saga COMPENSATED
+    """,
+    )
+
+    assert not saga.unproven
+
+
+@pytest.mark.parametrize("code", ["NOT_FOUND", "DATA_LOSS"])
+def test_third_answer_that_nothing_is_left_to_undo_is_believed(code: str) -> None:
+    """L1: the first attempt has done the work. A listed code counts whether or not it is a refusal."""
+    saga = play(
+        saga_of(step("reserve", budget=PATIENT, nothing_to_undo_codes=[code]), read("check")),
+        STALE_AFTER_AN_ERROR
+        + f"""
+    reserve compensation {code}
+      reserve compensation waits until 7s
+    wake
+      call reserve compensation #3
+    reserve compensation {code}
+      reserve compensation waits until 12s
+    wake
+      call reserve compensation #4
+    reserve compensation {code}
+      reserve compensation NOTHING_TO_UNDO
+      saga COMPENSATED
+      unproven: UNDONE_EARLIER of reserve
+    """,
+    )
+
+    assert not saga.attention_required
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"budget": retry(total_s=100, refusals=1)}, {"budget": retry(total_s=4)}, {"budget": PATIENT, "window_s": 4}],
+    ids=["refusals", "time", "idempotency window"],
+)
+def test_first_answer_that_nothing_is_left_to_undo_is_believed_if_no_retry_is_left(options) -> None:
+    """L1."""
+    saga = play(
+        saga_of(step("reserve", **options), read("check")),
+        STALE_AFTER_AN_ERROR
+        + """
+    reserve compensation NOT_FOUND
+      reserve compensation NOTHING_TO_UNDO
+      saga COMPENSATED
+      unproven: UNDONE_EARLIER of reserve
+    """,
+    )
+
+    assert not saga.attention_required

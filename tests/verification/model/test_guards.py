@@ -50,6 +50,7 @@ from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
 from tests.verification.model.explore.parent_scenarios import RESTORED as RESTORED_PARENT
 from tests.verification.model.explore.parents import explore_parent
 from tests.verification.model.explore.queueing import wake_time
+from tests.verification.model.explore.scenarios import LAGGING
 from tests.verification.model.explore.shapes import Scenario
 
 pytestmark = pytest.mark.model
@@ -202,6 +203,7 @@ WITHOUT = (
     Without("found_nothing_to_undo", _not_found, replace(CALM, guarantee=KEY), "S4"),
     Without("may_have_undone_earlier", _never, RESOURCE, "L1"),
     Without("may_have_undone_earlier", _not_found, replace(CALM, guarantee=KEY), "S4"),
+    Without("answer_may_be_stale", _never, LAGGING, "S4"),
     Without("may_be_foreign_work", _never, replace(RESOURCE, names="taken", already_done=True), "S4"),
     Without("may_be_created_again", _never, RESOURCE, "S4"),
     Without("rests_on_assumption", _never, ALONE, "S4"),

@@ -6,6 +6,7 @@ Keys omit what the core never reads: messages, closed dead letters, earlier atte
 from __future__ import annotations
 
 from collections.abc import Hashable
+from itertools import takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -85,6 +86,7 @@ class IntentKey(NamedTuple):
     child: ChildKey | None
     waits_for: str
     was_refused: bool
+    not_found_count: int
     earlier: AttemptKey | None = None
 
 
@@ -233,7 +235,17 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         _child_key(intent) if intent.child_id else None,
         intent.waits_for,
         is_action and is_open and _was_refused(step, intent),
+        _not_found_count(step, intent),
     )
+
+
+def _not_found_count(step: StepPlan, intent: Intent) -> int:
+    """Count a compensation's latest NOT_FOUND answers. They matter only if its budget allows more than three."""
+    is_retried_undo = intent.direction is Direction.COMPENSATION and intent.state is IntentState.PENDING
+    if not (is_retried_undo and intent.unsettled and step.compensation.retry.maximum_refusals > 3):
+        return 0
+    codes = [attempt.status_code for attempt in intent.attempts if attempt.end_time is not None]
+    return len(list(takewhile("NOT_FOUND".__eq__, reversed(codes))))
 
 
 def _was_refused(step: StepPlan, action: Intent) -> bool:
@@ -288,6 +300,9 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         )
         for missing in key.barrier_missing
     )
+    if key.not_found_count:
+        not_found = replace(attempts[0], end_time=started, status_code="NOT_FOUND")
+        attempts = (not_found,) * key.not_found_count + (attempts if ended is None else ())
     if (earlier := key.earlier) is not None:
         times = {"start_time": earlier.started, "end_time": earlier.ended}
         attempts = (replace(attempts[0], **times, restored=earlier.restored, instances=earlier.instances), attempts[-1])

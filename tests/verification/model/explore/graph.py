@@ -493,7 +493,7 @@ class Graph:
             ),
             landed=tuple(n for n, name in enumerate(names) if self.scenario.settle and self._has_landed(saga, name)),
             settled_late=tuple(n for n, name in enumerate(names) if _is_settled_late(saga, name)),
-            succeeded=tuple(n for n, name in enumerate(names) if _has_succeeded(saga, name)),
+            succeeded=tuple(n for n, name in enumerate(names) if _has_succeeded(saga, name, self.scenario)),
             is_refused=any(letter.reason == "REFUSED" for letter in saga.dead_letters),
         )
 
@@ -545,9 +545,9 @@ def _is_excused(saga: Saga, name: StepName) -> bool:
     )
 
 
-def _has_succeeded(saga: Saga, name: StepName) -> bool:
+def _has_succeeded(saga: Saga, name: StepName, scenario: Scenario) -> bool:
     undo = saga.intent(name, Direction.COMPENSATION)
-    if undo is not None and undo.state is IntentState.NOTHING_TO_UNDO and undo.unsettled:
+    if undo is not None and undo.state is IntentState.NOTHING_TO_UNDO and undo.unsettled and not scenario.lags:
         return False
     action = saga.intent(name, Direction.ACTION)
     return action is not None and action.state is IntentState.SUCCEEDED

@@ -50,6 +50,7 @@ RECOVERED = AttemptResult(outcome=Outcome.REJECTED, reason="RESPONSE_RECOVERED",
 CONFLICTS = {"": ALREADY_DONE, "unknown": replace(UNKNOWN, reason=CONFLICT), "succeeded": replace(OK, reason=CONFLICT)}
 MAX_COUNT = 2
 """Counters saturate here, because twice is as wrong as three times."""
+LAGGING_ATTEMPTS = 3
 
 
 class Memory(IntEnum):
@@ -75,7 +76,7 @@ class Truth(NamedTuple):
     `standing` counts uncompensated effects. `actions`, `undos` and `asks` count the copies still in the network.
     `terms` are those of the latest compensation, or of a lookup that meets old rows. `old_instance` is live and lacks
     the barrier that its methods declare. `replayed` says that a compensation has run the action, and `lacks_id`
-    that its request does not name the work.
+    that its request does not name the work. `failed_undos` counts the attempts of a compensation while a replica lags.
     """
 
     memory: Memory = Memory.NOTHING
@@ -90,6 +91,7 @@ class Truth(NamedTuple):
     old_instance: bool = False
     replayed: bool = False
     lacks_id: bool = False
+    failed_undos: int = 0
 
 
 class Participant:
@@ -203,6 +205,9 @@ class Participant:
             refused = answer.outcome not in (Outcome.SUCCEEDED, Outcome.REJECTED_SEALED)
             if self.scenario.copies and self.step.guarantee is not Guarantee.NONE and not refused:
                 yield answer, self._copied(after, direction)
+        if self.scenario.lags and direction is Direction.COMPENSATION and truth.failed_undos < LAGGING_ATTEMPTS:
+            truth = truth._replace(failed_undos=truth.failed_undos + 1)
+            yield NOT_FOUND, truth
         yield UNKNOWN, self._copied(truth, direction)
         if self.scenario.outages:
             yield NOT_SENT, truth

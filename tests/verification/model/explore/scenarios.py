@@ -388,6 +388,10 @@ def _locks() -> list[Scenario]:
     return found
 
 
+LAGGING = replace(PLAIN, shape="C", guarantee=Guarantee.KEY, names="free", lags=True, minimum_attempts=4, refusals=4)
+LAGGING = replace(LAGGING, lookup=False, outages=False, crashes=False, timeouts=False)
+
+
 def _resources() -> list[Scenario]:
     """A create, a get and a delete by name, with each way to report that the name exists."""
     found: list[Scenario] = []
@@ -399,7 +403,7 @@ def _resources() -> list[Scenario]:
             replace(base, conflicts="unknown"),
             replace(base, conflicts="succeeded", lookup=False),
         ]
-    return found
+    return [*found, LAGGING]
 
 
 TIMERS = (*_timers(), *_sleeps_from_data())

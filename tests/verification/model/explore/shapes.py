@@ -106,6 +106,7 @@ class Scenario:
         names: The participant is a resource API, which recognizes a repeat only while the resource exists. The name
             is "free", or "taken" by another's resource.
         conflicts: An HTTP step calls that API, and reports its 409 as "unknown" or as "succeeded".
+        lags: That API may answer a delete's first three attempts from a replica that does not have the resource yet.
         queues: Calls wait for a slot, or are turned away (see queueing.py).
         locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
             timeout, or "refuse" to wait.
@@ -161,6 +162,7 @@ class Scenario:
     old_rows: str = ""
     names: str = ""
     conflicts: str = ""
+    lags: bool = False
     queues: bool = False
     locks: str = ""
     attempts: int = 0
