@@ -628,6 +628,7 @@ def measures_of(records: Sequence[Record], now: Instant, moving_queues: frozense
 
     unheld = [record for record in records if record.is_running and not record.waits(WaitKind.HOLD)]
     may_stall = [record.stored.saga for record in unheld if not record.is_in_moving_queue(moving_queues)]
+    stalled_times = [saga.progress_time for saga in may_stall if saga.progress_time <= now and _retries(saga)]
     queues = [record.waits_for for record in records if record.waits_for and record.waits(WaitKind.SLOT)]
     ready = [record for record in unheld if not record.waits(WaitKind.SLOT)]
     due_times = [record.stored.saga.due_time for record in ready if record.stored.owner is None]
@@ -641,7 +642,7 @@ def measures_of(records: Sequence[Record], now: Instant, moving_queues: frozense
         oldest_open_time=min(opened_times, default=None),
         oldest_due_time=min((time for time in due_times if time is not None and time <= now), default=None),
         oldest_compensating_time=min(failure_times, default=None),
-        oldest_stalled_time=min((saga.progress_time for saga in may_stall if _retries(saga)), default=None),
+        oldest_stalled_time=min(stalled_times, default=None),
         queued=Counter(queues),
         oldest_lock_wait_times=_oldest_lock_wait_times(records),
     )

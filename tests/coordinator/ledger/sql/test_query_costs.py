@@ -11,7 +11,7 @@ from itertools import count
 
 import pytest
 from msgspec.structs import replace
-from sqlalchemy import insert, select
+from sqlalchemy import insert, select, update
 
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
@@ -19,11 +19,12 @@ from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.factory import dialect_of, upgrade
 from amends_coordinator.ledger.sql import encode, expiry, handover, schema
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ledger.sql.read import reads
+from amends_coordinator.ledger.sql.read import listing, open_calls, queues, reads
 from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.write import locks, tasks
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.filters import SagaFilter
+from amends_coordinator.ports.ledger.queues import QueueStates
 from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.docs.pages import CHECKOUT
 from tests.support.ledger.databases import make_file, open_file, query
@@ -224,6 +225,51 @@ def test_page_of_a_list(dialect, states):
         reads.list_sagas(connection, reads.PlanCache(plan_of), SagaFilter(states=states), limit=PAGE, before=position)
 
     assert_constant_cost(dialect, read_page, is_read=True)
+
+
+def lookups(dialect, run_query, *, progress_time):
+    """Count a query's index scans on PostgreSQL, among sagas that are not due."""
+    scans = "SELECT sum(pg_stat_get_xact_numscans(oid)) FROM pg_class WHERE relnamespace = current_schema::regnamespace"
+    add_sagas(dialect, ["RUNNING"], range(MANY))
+    with connected(dialect.writer_engine()) as connection:
+        dialect.begin_write(connection)
+        connection.execute(update(schema.saga).values(progress_time=progress_time, due_time=NOW + 1))
+        connection.exec_driver_sql("ANALYZE saga")
+
+        before = connection.exec_driver_sql(scans).scalar_one()
+        run_query(connection)
+        count = connection.exec_driver_sql(scans).scalar_one() - before
+        dialect.roll_back(connection)
+    return count
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"], indirect=True)
+def test_search_for_failed_calls_stops_at_its_limit(dialect, monkeypatch):
+    def find(connection):
+        connection.exec_driver_sql("SET LOCAL enable_indexscan = off")  # A large ledger may be sorted instead.
+        open_calls.failed(connection, QueueStates())
+
+    monkeypatch.setattr(queues, "RETRY_SCAN_LIMIT", PAGE)
+
+    assert 0 < lookups(dialect, find, progress_time=NOW) < MANY / 4
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"], indirect=True)
+@pytest.mark.parametrize(
+    ("progress_time", "most"), [(NOW + 1, MANY / 4), (after(0), MANY * 1.25)], ids=["sleep", "wait"]
+)
+def test_search_for_stalled_sagas_makes_one_lookup_for_a_wait_and_none_for_a_sleep(dialect, progress_time, most):
+    wanted = SagaFilter(stalled_since=NOW, without_waits=True)
+    find = partial(listing.find, wanted=wanted, limit=PAGE, before=None)
+
+    assert 0 < lookups(dialect, find, progress_time=progress_time) < most
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"], indirect=True)
+def test_gauges_make_no_lookup_for_a_sleeping_saga(dialect):
+    measure = partial(reads.measure, now=after(-MANY), moving_queues=frozenset())
+
+    assert 0 < lookups(dialect, measure, progress_time=NOW) < MANY / 4
 
 
 @pytest.mark.parametrize("dialect", ["sqlite"], indirect=True)

@@ -73,8 +73,9 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "failure_step": (bool(wanted.failure_step), {"of_step": wanted.failure_step}),
         "failure_reason": (bool(wanted.failure_reason), {"of_reason": wanted.failure_reason}),
         "updated": (wanted.updated.is_bounded, _ends(wanted.updated, "of")),
+        # This uses the values of "stalled". It comes first, because it rules out most sagas with fewer lookups.
+        "without_waits": (wanted.without_waits, {}),
         "stalled": (since is not None, {"of_stalled_since": since, **_queue_values(wanted.queues)}),
-        "without_waits": (wanted.without_waits, {}),  # It uses the values of "stalled".
         "failing_method": (bool(wanted.failing_method), _method_values(wanted)),
         "without_parent": (wanted.without_parent, {"of_any_parent": HAS_PARENT}),
     }

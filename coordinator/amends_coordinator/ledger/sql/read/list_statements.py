@@ -251,11 +251,11 @@ def _has_failure_step(row: Columns) -> ColumnElement[bool]:
 
 
 def _is_stuck(row: Columns) -> ColumnElement[bool]:
-    """See `SagaFilter.without_waits`."""
+    """See `SagaFilter.without_waits`. A saga that sleeps needs no lookup, and one that waits needs only one."""
     is_unclaimed = and_(is_unowned(row.owner), ~row.waits_for.startswith(FOR_SLOT))
     is_overdue = and_(row.due_time <= _instant("of_stalled_since"), is_unclaimed)
-    pause = _looked_up(schema.paused_saga.c.saga_id == row.id).scalar_subquery()
-    return and_(or_(queues.retries_a_call(row), queues.is_in_stuck_queue(row), is_overdue), pause.is_(None))
+    stands_still = and_(row.progress_time <= _instant("of_stalled_since"), or_(is_overdue, queues.retries_a_call(row)))
+    return and_(or_(stands_still, queues.is_in_stuck_queue(row)), open_calls.is_unpaused(row))
 
 
 _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {

@@ -57,7 +57,8 @@ def of_sagas(connection: Connection, saga_ids: Sequence[SagaId]) -> dict[SagaId,
 def failed(connection: Connection, queues: QueueStates) -> dict[str, FailedCalls]:
     """Implement `Ledger.failed_calls`."""
     saga = schema.saga.c
-    candidates = union_all(*due_next(_may_run(saga)))
+    due = union_all(*due_next(~saga.waits_for.startswith(ON_HOLD))).subquery().c
+    candidates = select(due.id).where(is_unpaused(due))
     order = (_CALL.attempt <= 1, _CALL.created_time, _CALL.saga_id)
     rank = func.row_number().over(partition_by=_CALL.method, order_by=order)
     oldest = _sample(connection, "method", rank, _CALL.saga_id.in_(candidates), _HAS_FAILED)
@@ -81,13 +82,13 @@ def is_held_up(row: Columns) -> ColumnElement[bool]:
     calls = select(_CALL.step).where(_CALL.saga_id == row.id, _CALL.method == bindparam("of_method"))
     call = calls.where(or_(_HAS_FAILED, _IS_STUCK)).limit(1).correlate_except(schema.intent).scalar_subquery()
     is_queued = row.waits_for.in_(bindparam("of_silent_ledger_queues", expanding=True))
-    return and_(row.due_time.is_not(None), or_(is_queued, call.is_not(None)), _may_run(row))
+    may_run = and_(~row.waits_for.startswith(ON_HOLD), is_unpaused(row))
+    return and_(row.due_time.is_not(None), or_(is_queued, call.is_not(None)), may_run)
 
 
-def _may_run(row: Columns) -> ColumnElement[bool]:
+def is_unpaused(row: Columns) -> ColumnElement[bool]:
     paused = schema.paused_saga.c
-    pause = select(paused.saga_id).where(paused.saga_id == row.id).scalar_subquery()
-    return and_(~row.waits_for.startswith(ON_HOLD), pause.is_(None))
+    return select(paused.saga_id).where(paused.saga_id == row.id).scalar_subquery().is_(None)
 
 
 def _sample(

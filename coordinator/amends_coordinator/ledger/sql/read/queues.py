@@ -58,7 +58,11 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
 
 
 def due_next(*conditions: ColumnElement[bool]) -> list[Select[Any]]:
-    """Select the ids of the sagas that are due next."""
+    """Select the ids of the sagas that are due next. A condition must test only columns of the saga's row.
+
+    PostgreSQL guesses that one saga in 200 passes a test of a subquery. It then expects never to reach the limit, and
+    runs that subquery for every unfinished saga before it sorts them.
+    """
     saga = schema.saga.c
     active = select(saga.id).where(text(schema.ACTIVE), saga.due_time.is_not(None), *conditions)
     soonest = active.order_by(saga.due_time).limit(RETRY_SCAN_LIMIT)

@@ -634,18 +634,18 @@ def measure(connection: Connection, now: Instant, moving_queues: frozenset[str])
         oldest_open_time=oldest_open_time,
         oldest_due_time=_oldest_due_time(connection, now),
         oldest_compensating_time=connection.execute(compensating).scalar(),
-        oldest_stalled_time=_oldest_stalled_time(connection, moving_queues),
+        oldest_stalled_time=_oldest_stalled_time(connection, now, moving_queues),
         queued={queue: size.saga_count for queue, size in sizes.items() if queue.kind is WaitKind.SLOT},
         oldest_lock_wait_times=locks.oldest_wait_times(connection),
     )
 
 
-def _oldest_stalled_time(connection: Connection, moving_queues: frozenset[str]) -> Instant | None:
-    """Return the earliest progress time among the sagas that retry a call. Ended sagas' intents stay unread."""
+def _oldest_stalled_time(connection: Connection, now: Instant, moving_queues: frozenset[str]) -> Instant | None:
+    """Return the earliest progress time among the sagas that retry a call. It reads no intent of a sleeping saga."""
     saga = schema.saga
     earliest = (
         select(func.min(saga.c.progress_time))
-        .where(text(schema.ACTIVE), ~saga.c.waits_for.startswith(ON_HOLD))
+        .where(text(schema.ACTIVE), saga.c.progress_time <= now, ~saga.c.waits_for.startswith(ON_HOLD))
         .where(queues.retries_a_call(saga.c), schema.PAUSED_TIME.is_(None), ~queues.is_in_moving_queue(saga.c))
     )
     return connection.execute(earliest, {"of_moving_queues": sorted(moving_queues)}).scalar()
