@@ -29,7 +29,8 @@ def function_of(*, budget=None, timeout_s=1_000, **options):
 
 def added_call(plan, role=StepRole.CALL):
     """Turn the plan of a step into what a run sends."""
-    return AddedStep(name=plan.name, role=role, template=saga_of(replace(plan, name=TEMPLATE_STEP)).plan)
+    template = saga_of(replace(plan, name=TEMPLATE_STEP)).plan
+    return AddedStep(name=plan.name, role=role, template=template, only_reads=plan.only_reads)
 
 
 def added_wait(name, role, seconds=0):

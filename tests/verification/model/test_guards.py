@@ -87,8 +87,16 @@ def _whatever_attempt(intent: Intent | None, _: AttemptEnded) -> bool:
     return intent is not None and intent.in_flight
 
 
-def _every_refusal(_: Intent, outcome: Outcome) -> bool:
+def _every_refusal(_: StepPlan, __: Intent, outcome: Outcome) -> bool:
     return outcome in guards.REFUSALS
+
+
+def _even_after_an_effect(step, intent, outcome, is_proof=guards.is_proof):
+    return is_proof(replace(step, only_reads=step.compensation is None), intent, outcome)
+
+
+def _not_after_a_lost_read(step, intent, outcome, is_proof=guards.is_proof):
+    return is_proof(replace(step, only_reads=False), intent, outcome)
 
 
 def _at_once(_: StepPlan, action: Intent) -> int:
@@ -154,6 +162,8 @@ WITHOUT = (
     Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
     Without("is_open", _whatever_attempt, Scenario(shape="C", rounds=2), "S2"),
     Without("is_proof", _every_refusal, replace(ALONE, rounds=2), "S4"),
+    Without("is_proof", _even_after_an_effect, replace(CALM, shape="O", rounds=3, refusals=2), "S3"),
+    Without("is_proof", _not_after_a_lost_read, replace(CALM, shape="Q", rounds=3, refusals=2), "L1"),
     Without("termination_replaces", _never, replace(ALONE, operator=True, terminate=True), "L1"),
     Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),
     Without("may_have_declined", _never, DECLINES, "S4"),
@@ -193,6 +203,7 @@ WITHOUT = (
     Without("parked_blocks_older", _never, replace(CALM, policy=FailurePolicy.HALT), "S5"),
     Without("stalled_is_skipped", _never, replace(CALM, outages=True), "L1"),
     Without("rollback_awaits", _never, replace(CALM, shape="C-O"), "S5"),
+    Without("rollback_awaits", _always, replace(CALM, shape="C-Q"), "L1"),
     Without(
         "extra_attempt_endangers_saga", _never, replace(CALM, shape="O~", minimum_attempts=3, long_attempts=True), "L1"
     ),

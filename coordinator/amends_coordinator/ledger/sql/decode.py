@@ -151,6 +151,7 @@ def added_step(row: RowMapping, template: Plan) -> AddedStep:
         compensation_request=row["compensation_request"],
         lookup_request=row["lookup_request"],
         traceparent=row["traceparent"],
+        only_reads=row["only_reads"],
     )
 
 

@@ -327,6 +327,7 @@ saga_step = Table(
     Column("compensation_request", LargeBinary(), nullable=False, comment="The compensation's serialised literals."),
     Column("lookup_request", LargeBinary(), nullable=False, comment="The lookup's serialised literals."),
     Column("traceparent", Text(), nullable=False, server_default="", comment="The caller's trace context."),
+    _added_flag("only_reads", "Its client declared that the action has no effect."),
     comment="The steps that clients added to client-driven sagas.",
 )
 

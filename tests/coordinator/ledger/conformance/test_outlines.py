@@ -62,7 +62,9 @@ async def test_outline_omits_the_large_requests_of_client_steps(storage):
     session = ClientSession(token="t", idle_timeout_us=1, active_time=START, node=NODE)
     value = replace(saga("s"), plan=client_plan_of(DEFINITION), client=session, intents=NO_INTENTS)
     await ledger.start(new(value))
-    small = AddedStep(name="small", role=StepRole.CALL, template=client_plan_of(template), request=b"12")
+    small = AddedStep(
+        name="small", role=StepRole.CALL, template=client_plan_of(template), request=b"12", only_reads=True
+    )
     large = replace(small, name="large", position=1, compensation_request=LARGE)
     value = replace(value, plan=value.plan.extended([small, large]))
     await ledger.append(Write(saga=value, seen_version=1, steps=(small, large)))

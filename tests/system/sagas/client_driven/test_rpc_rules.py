@@ -349,6 +349,7 @@ async def test_invalid_requests_name_their_field_and_change_nothing(rehearsal, s
         ("request", client.execute("b", request=Any(type_url=packed(DoRequest()).type_url, value=b"\xff"))),
         ("request", client.execute("b", request=packed(DoRequest(name="x" * 2**20)))),
         ("options.kind", client.execute("b", options=Step(kind="STEP_KIND_PIVOT"))),
+        ("only_reads", client.execute("b", only_reads=True)),
         ("options.participant_input", client.execute("b", options=Step(participant_input="x"))),
         ("options.compensation", client.execute("b", method=UNDO, request=packed(UndoRequest()))),
         ("options.compensation.request.bindings[0]", client.execute("b", options=foreign)),

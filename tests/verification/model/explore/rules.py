@@ -539,14 +539,51 @@ def lost_calls_are_known(move: Move) -> Iterator[str]:
 
 
 def rollback_waits_for_calls(move: Move) -> Iterator[str]:
-    """Only a poll is cancelled before the grace period is over. Any other call may have an effect."""
+    """Only a poll or a read is cancelled before the grace period is over. Any other call may have an effect."""
     for instruction in move.decision.instructions:
         if not isinstance(instruction, CancelCall):
             continue
-        is_poll = isinstance(move.saga.plan.by_name[instruction.step].form, PollPlan)
+        step = move.saga.plan.by_name[instruction.step]
+        has_no_effect = step.only_reads or isinstance(step.form, PollPlan)
         is_early = move.cause.at.now < move.saga.failure.time + move.cause.at.abort_grace_us
-        if is_early and not is_poll and not move.before.intent(instruction.step, instruction.direction).is_child:
+        if is_early and not has_no_effect and not move.before.intent(instruction.step, instruction.direction).is_child:
             yield f"{instruction.step} was cancelled without a grace period"
+
+
+def rollback_drops_reads(move: Move) -> Iterator[str]:
+    """A rollback does not wait for a step that only reads."""
+    if move.saga.state not in ROLLING_BACK:
+        return
+    for intent in move.saga.intents:
+        if intent.state is IntentState.PENDING and move.saga.plan.by_name[intent.step].only_reads:
+            yield f"the rollback waits for {intent.step}, which only reads"
+
+
+def _doubtfully_rejected(move: Move, *, only_reads: bool) -> Intent | None:
+    """Return the row of a step with nothing to undo whose rejection, in this move, follows an unknown attempt."""
+    cause = move.cause
+    if not isinstance(cause, AttemptEnded) or cause.answer.outcome is not Outcome.REJECTED:
+        return None
+    step = move.saga.plan.by_name[cause.step]
+    before = move.before.intent(cause.step, cause.direction)
+    is_doubtful = before.in_flight and before.attempt == cause.attempt and before.unsettled
+    if is_doubtful and step.kind is StepKind.READ_ONLY and step.only_reads == only_reads and not before.is_child:
+        return move.saga.intent(*before.key)
+    return None
+
+
+def rejections_of_reads_count(move: Move) -> Iterator[str]:
+    """Before the point of no return, a read is not retried after a rejection, whatever its earlier attempts did."""
+    read = _doubtfully_rejected(move, only_reads=True)
+    if read is not None and read.state is IntentState.PENDING and not move.saga.point_of_no_return_passed:
+        yield f"{read.step} only reads, but its rejection was not believed"
+
+
+def rejections_of_effects_stay_in_doubt(move: Move) -> Iterator[str]:
+    """A mail may be rejected as a duplicate of its own unknown attempt, so that rejection proves nothing."""
+    action = _doubtfully_rejected(move, only_reads=False)
+    if action is not None and action.state is IntentState.REJECTED and not action.unsettled:
+        yield f"{action.step} may have had an effect, but its rejection counts as proof"
 
 
 def in_flight_matches_calls(move: Move) -> Iterator[str]:
@@ -718,6 +755,9 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S4", another_request_undoes_nothing),
     ("S5", undone_in_order),
     ("S5", rollback_waits_for_calls),
+    ("L1", rollback_drops_reads),
+    ("L1", rejections_of_reads_count),
+    ("S3", rejections_of_effects_stay_in_doubt),
     ("L1", nothing_is_held_back),
     ("S11", instructions_match_changes),
     ("L1", in_flight_matches_calls),

@@ -406,11 +406,17 @@ def _resources() -> list[Scenario]:
     return [*found, LAGGING]
 
 
+def _reads() -> list[Scenario]:
+    """A step that only reads, beside an effect that may stay, and on both sides of the point of no return."""
+    base = replace(PLAIN, lookup=False, rounds=2, refusals=2, timeouts=False)
+    return [replace(base, shape=shape) for shape in ("Q", "C-Q", "(Q|O)", "Q~-C", "P-Q")]
+
+
 TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW = (*_flow(), *TIMERS)
 BARRIERS = (*_barriers(), *_midway(), *_replays(), *_old_rows())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
-EVERYTHING += (*_queues(), *_locks(), *_resources())
+EVERYTHING += (*_queues(), *_locks(), *_resources(), *_reads())
 _FLOW = frozenset(FLOW)
 _BARRIERS = frozenset(BARRIERS)
 

@@ -49,7 +49,8 @@ UNTIL_US = 3 * TICK_US
 
 KINDS = {
     "C": StepKind.COMPENSATABLE,
-    "O": StepKind.READ_ONLY,
+    "O": StepKind.READ_ONLY,  # has nothing to undo, but may have an effect
+    "Q": StepKind.READ_ONLY,  # only reads
     "P": StepKind.PIVOT,
     "R": StepKind.RETRIABLE,
     "U": StepKind.COMPENSATABLE,  # undo-only
@@ -199,7 +200,7 @@ def plan_of(scenario: Scenario) -> Plan:
 
 
 def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
-    step = replace(step, best_effort="~" in marks)
+    step = replace(step, best_effort="~" in marks, only_reads=letter == "Q")
     if "*" in marks:
         action = replace(step.action, method="bank.Bank/Do")
         undo = replace(step.compensation, method="bank.Bank/Undo")

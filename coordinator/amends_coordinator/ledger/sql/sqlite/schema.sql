@@ -187,6 +187,7 @@ CREATE TABLE saga_step (
     compensation_request BLOB NOT NULL,
     lookup_request BLOB NOT NULL,
     traceparent TEXT DEFAULT '' NOT NULL,
+    only_reads BOOLEAN DEFAULT 0 NOT NULL,
     CONSTRAINT pk_saga_step PRIMARY KEY (saga_id, step),
     CONSTRAINT fk_saga_step_saga_id FOREIGN KEY(saga_id) REFERENCES saga (id)
 );

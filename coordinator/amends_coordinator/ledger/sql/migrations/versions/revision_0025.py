@@ -1,16 +1,16 @@
-"""Record each node's shared settings and the progress of long steps, and index the unreleased nodes."""
+"""Record each node's shared settings and what steps declare and report, and index the unreleased nodes."""
 
 from __future__ import annotations
 
 from alembic import op
-from sqlalchemy import Column, Text, text
+from sqlalchemy import Boolean, Column, Text, false, text
 
 revision = "0025"
 down_revision = "0024"
 
 
 def upgrade() -> None:
-    """An older node leaves both columns as they are."""
+    """An older node leaves these columns as they are."""
     comment = "Its ledger name and the other settings that nodes must share, as JSON; null: it recorded none."
     op.add_column("node", Column("settings", Text(), comment=comment))
     unreleased = text("NOT released")
@@ -18,3 +18,6 @@ def upgrade() -> None:
 
     comment = "What a long step has last reported, as JSON; null: nothing."
     op.add_column("intent", Column("progress", Text(), comment=comment))
+
+    comment = "Its client declared that the action has no effect."
+    op.add_column("saga_step", Column("only_reads", Boolean(), nullable=False, server_default=false(), comment=comment))
