@@ -169,11 +169,11 @@ groups:
           description: The saga that has the lock is stuck or slow, or the queue is long.
           runbook: docs/guides/alerts.md#amendslockwaitold
 
-      # Held calls count as not sent, so a hold silences this alert.
+      # Held calls count as not sent, so a hold silences this alert. A poll neither raises nor silences it.
       - alert: AmendsCallsFailing
         expr: >-
           sum by (job, method) (amends:call_attempts:increase5m{outcome=~"not_sent|unknown|wiring_fault"}) > 0
-          unless on (job, method) amends:call_attempts:increase5m{outcome!~"not_sent|unknown|wiring_fault"} > 0
+          unless on (job, method) amends:call_attempts:increase5m{outcome!~"not_sent|unknown|wiring_fault|polling"} > 0
           unless on (job) last_over_time(amends:hold_oldest_age_seconds:max[10m]) > 0
         for: 10m
         labels:

@@ -344,6 +344,10 @@ tests:
     input_series:
       - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="a", outcome="not_sent"}
         values: 1+1x20
+      - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="a", outcome="polling"}
+        values: 1+1x20
+      - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="c", outcome="polling"}
+        values: 1+1x20
       - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="b", outcome="unknown"}
         values: 1+1x20
       - series: amends_call_duration_seconds_count{job="shop", instance="n-1", method="b", outcome="rejected"}

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.saga import POLLING
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.ledger.function_failures import failure_of
 
@@ -18,9 +19,6 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Attempt, Intent
-
-POLLING = "POLLING"
-"""The reason of an attempt that raised `TryLater(..., polling=True)`."""
 
 SINGLE_FAILURES = 3
 """With a long timeout or backoff, a second attempt ends late. So this many calls with one failure each suffice."""

@@ -8,7 +8,6 @@ from amends._shared.saga_functions import signal_of
 from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome
-from amends_coordinator.engine.failing_methods import POLLING
 from amends_coordinator.ports.ledger.failed_calls import is_retried
 
 if TYPE_CHECKING:
@@ -48,9 +47,9 @@ def _verb(saga: Saga, intent: Intent) -> str:
     if intent.state is IntentState.WAITING:
         return _wait_verb(saga, intent)
     if is_retried(intent) and intent.attempt and not intent.was_held:
-        reasons = [attempt.reason for attempt in intent.attempts if attempt.outcome]
-        return "polling" if reasons[-1:] == [POLLING] else "retrying"
-    if intent.step != LAUNCH and any(attempt.outcome is Outcome.SUCCEEDED for attempt in intent.attempts):
+        return "retrying"
+    has_succeeded = any(attempt.outcome is Outcome.SUCCEEDED for attempt in intent.attempts)
+    if intent.is_polling or (has_succeeded and intent.step != LAUNCH):
         return "polling"
     return "running" if intent.in_flight else "waiting to run"
 

@@ -49,8 +49,20 @@ def run_error(attempt: Attempt) -> str:
     return attempt.error_reason if attempt.outcome == OUTCOME_SUCCEEDED else ""
 
 
+def is_poll(attempt: Attempt) -> bool:
+    """Whether the handler raised `TryLater(..., polling=True)`."""
+    return attempt.error_reason == "POLLING"
+
+
+def is_polling(intent: Intent) -> bool:
+    """Whether a call only waits for a result. Its `last_error` is then the handler's note about that wait."""
+    ended = [attempt for attempt in intent.attempts if attempt.HasField("end_time")]
+    return intent.state == Intent.STATE_PENDING and bool(ended) and is_poll(ended[-1])
+
+
 def attempt_has_failed(attempt: Attempt) -> bool:
-    return attempt.HasField("end_time") and (attempt.outcome != OUTCOME_SUCCEEDED or bool(attempt.error_reason))
+    has_error = attempt.outcome != OUTCOME_SUCCEEDED or bool(attempt.error_reason)
+    return attempt.HasField("end_time") and has_error and not is_poll(attempt)
 
 
 def is_cancelled(intent: Intent, attempt: Attempt) -> bool:
@@ -71,6 +83,8 @@ def outcome_label(intent: Intent, attempt: Attempt) -> str:
 
 def attempt_label(intent: Intent, attempt: Attempt) -> str:
     """Say what happened to an attempt, such as "timed out". Return "" if it has not ended."""
+    if is_poll(attempt):
+        return "polling"
     return attempt_text(intent, attempt) or outcome_label(intent, attempt)
 
 

@@ -23,7 +23,16 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from amends._operator.functions import Details, SignalNote, signal_notes
 from amends._operator.history import Milestone, history
-from amends._operator.labels import awaits_child, intent_state, is_reply, letter_cause, role_of, state_note, step_label
+from amends._operator.labels import (
+    awaits_child,
+    intent_state,
+    is_polling,
+    is_reply,
+    letter_cause,
+    role_of,
+    state_note,
+    step_label,
+)
 from amends._shared.formats import some_of
 from amends._shared.inputs import clean
 from amends._shared.saga_functions import is_queued_step, signal_of
@@ -213,7 +222,7 @@ def _matches(step: str, patterns: Iterable[str]) -> bool:
 def has_failed(intent: Intent) -> bool:
     """Return whether a call failed, is being retried, or waits for a child that needs an operator."""
     is_open = intent.state == Intent.STATE_PENDING or awaits_child(intent)
-    return intent.state in _FAILED or (is_open and bool(intent.last_error))
+    return intent.state in _FAILED or (is_open and bool(intent.last_error) and not is_polling(intent))
 
 
 def letter_examples(letters: Sequence[DeadLetter]) -> list[DeadLetter]:

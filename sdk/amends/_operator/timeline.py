@@ -260,7 +260,9 @@ def _call(intent: Intent, attempt: Attempt, end: int) -> Span:
         return Span(_kind(intent), begin, max(begin, micros(intent.update_time)), Mark.UNKNOWN)
     if not attempt.HasField("end_time"):
         return Span(_kind(intent), begin, max(begin, end), Mark.RUNNING)
-    mark = Mark.FAILED if run_error(attempt) else MARKS.get(attempt.outcome)
+    mark = None
+    if attempt_has_failed(attempt):
+        mark = Mark.FAILED if run_error(attempt) else MARKS.get(attempt.outcome)
     return Span(_kind(intent), begin, max(begin, micros(attempt.end_time)), mark)
 
 

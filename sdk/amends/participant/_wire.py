@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from itertools import accumulate
 from typing import TypeAlias
@@ -47,6 +47,7 @@ class Refusal:
     code: grpc.StatusCode
     text: str
     trailers: Trailers = ()
+    is_poll: bool = False
 
 
 def status(code: grpc.StatusCode, text: str, trailers: Trailers = (), *details: Message | None) -> Refusal:
@@ -87,7 +88,8 @@ def try_later(refusal: TryLater) -> Refusal:
         info = error_details_pb2.ErrorInfo(domain="amends", reason="POLLING")
 
     trailers = ((headers.EXECUTED, "no"),)
-    return status(grpc.StatusCode.UNAVAILABLE, refusal.message, trailers, info, _retry_info(refusal.retry_after))
+    encoded = status(grpc.StatusCode.UNAVAILABLE, refusal.message, trailers, info, _retry_info(refusal.retry_after))
+    return replace(encoded, is_poll=refusal.polling)
 
 
 def _retry_info(delay: timedelta | None) -> error_details_pb2.RetryInfo | None:

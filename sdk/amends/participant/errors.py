@@ -113,8 +113,8 @@ class TryLater(NotDone):
         message: Text shown with the saga, truncated as for `Rejected`.
         retry_after: The requested delay (`google.rpc.RetryInfo`), up to the call's `maximum_delay` if it sets one, or
             else an hour. None uses the step's backoff. A negative delay counts as zero.
-        polling: The step is waiting for a result, and nothing is down. The console and the CLI then do not report the
-            step as failing.
+        polling: The step is waiting for a result, and nothing is down. The attempt then counts as no failure in the
+            console, the CLI, the log, the metrics and the traces. It is retried like any other.
     """
 
     polling = False

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 import grpc
 import pytest
 
-from amends import ParticipantServer, Retry, RunningSaga, Saga, Service
+from amends import ParticipantServer, Retry, RunningSaga, Saga, Service, TryLater
+from amends.participant._wire import try_later
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import free_port
@@ -30,6 +31,7 @@ NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")
 SILENT = Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED)
 NOTHING_THERE = Reply(code=grpc.StatusCode.NOT_FOUND)
 FULL = Reply(code=grpc.StatusCode.RESOURCE_EXHAUSTED, trailers=(("amends-executed", "no"), ("amends-full", "steps")))
+POLL = Reply(code=grpc.StatusCode.UNAVAILABLE, trailers=try_later(TryLater("not yet", polling=True)).trailers)
 SOON = Retry(
     initial_delay=timedelta(milliseconds=5),
     maximum_delay=timedelta(milliseconds=5),
@@ -68,6 +70,7 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         await fail_one_run(coordinator)
         await break_a_function(coordinator)
         await coordinator.announce("steps", participant.address)
+        participant.plan["a/action"] = [POLL, Reply()]
         await run(coordinator, "order-1042")
         participant.plan["b/action"] = [NO]
         await run(coordinator, "order-1041")

@@ -238,13 +238,35 @@ async def test_a_failing_step_is_named_and_links_to_its_sagas(client, web, waiti
 
 async def test_a_step_that_polls_is_not_failing(client, web, monkeypatch):
     monkeypatch.setattr(engine_waits, "NOTICEABLE_US", 0)
-    handle = await client.start(retrying, Order("pending"))
-    async with asyncio.timeout(60):
-        while not any(intent.attempt_count > 2 for intent in (await handle.get()).intents):
-            await pause()
+    monkeypatch.setattr(overview, "STALLED_S", 0)
+    (saga_id,) = await start_polls(client, 1)
 
     assert "All clear" in (await web.get("/")).text
     assert "polling charge" in (await web.get("/sagas")).text
+
+    page = (await web.get(f"/sagas/{saga_id}")).text
+    assert "Polling: not yet" in page
+    assert "Last error" not in page
+
+
+async def start_polls(client, count):
+    handles = [await client.start(retrying, Order("pending")) for _ in range(count)]
+    async with asyncio.timeout(60):
+        for handle in handles:
+            while not any(intent.attempt_count > 2 for intent in (await handle.get()).intents):
+                await pause()
+    return {handle.saga_id for handle in handles}
+
+
+async def test_older_polls_do_not_hide_a_failing_step(client, web, monkeypatch):
+    monkeypatch.setattr(engine_waits, "NOTICEABLE_US", 0)
+    await start_polls(client, 9)
+    failing = {(await client.start(retrying, Order("busy"))).saga_id for _ in range(2)}
+
+    heading = "The step charge is failing, and holds up 2 sagas"
+    (url,) = links(await page_with(web, heading), heading)
+
+    assert await listed(web, url) == failing
 
 
 async def test_a_stalled_saga_is_found_behind_many_waits(client, web, monkeypatch):

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, DEFAULT_ON
 from opentelemetry.trace import SpanKind, StatusCode
 
-from amends import ParticipantServer, Rejected, current_step
+from amends import ParticipantServer, Rejected, TryLater, current_step
 from amends.participant._dispatch import tracing
 from amends.participant.callers import RequireCaller
 from amends_coordinator.calls.channels import PING
@@ -101,8 +101,13 @@ async def _fails(request: ReserveRequest, context: ReserveContext) -> ReserveRes
     raise ValueError("4111-1111-1111-1111")
 
 
+async def _polls(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
+    raise TryLater("not yet", polling=True)
+
+
 @pytest.mark.parametrize(
-    ("behaviour", "code", "is_error"), [(_refuses, "FAILED_PRECONDITION", False), (_fails, "UNKNOWN", True)]
+    ("behaviour", "code", "is_error"),
+    [(_refuses, "FAILED_PRECONDITION", False), (_polls, "UNAVAILABLE", False), (_fails, "UNKNOWN", True)],
 )
 async def test_only_unexpected_exceptions_mark_the_span_as_error(
     exported: InMemorySpanExporter, behaviour: Behaviour, code: str, *, is_error: bool

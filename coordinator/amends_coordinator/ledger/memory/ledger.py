@@ -47,7 +47,7 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
-from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE, FailedCalls, awaits_answer, is_retried
+from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE, FailedCalls, awaits_answer, has_error, is_retried
 from amends_coordinator.ports.ledger.filters import NO_STEP
 from amends_coordinator.ports.ledger.function_failures import OPEN_STATES, FailingSaga, as_failing
 from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries
@@ -424,7 +424,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
             if saga.due_time is None or (record.waits_for is not None and saga.due_time <= now):
                 continue
             for call in saga.intents:
-                has_failed = call.state is IntentState.PENDING and call.method and call.last_error
+                has_failed = (
+                    call.state is IntentState.PENDING and call.method and call.last_error and not call.is_polling
+                )
                 # A queued call stores its queue position in `next_attempt_time`, which is never after `updated_time`.
                 if has_failed and (call.next_attempt_time is None or call.next_attempt_time > call.updated_time):
                     queues[QueueName(call.participant, call.method)].append(call)
@@ -455,7 +457,7 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         found: dict[SagaId, Sequence[Intent]] = {}
         for saga_id in self.store.records.keys() & saga_ids:
             if calls := [call for call in self.store.records[saga_id].stored.saga.intents if call.state in OPEN_STATES]:
-                found[saga_id] = sorted(calls, key=lambda call: not (call.last_error or call.last_code))[:SAMPLE_SIZE]
+                found[saga_id] = sorted(calls, key=has_error, reverse=True)[:SAMPLE_SIZE]
         return found
 
     async def failing_functions(self, saga_ids: Sequence[SagaId] | None = None) -> Sequence[FailingSaga]:
@@ -660,7 +662,7 @@ def _oldest_lock_wait_times(records: Sequence[Record]) -> dict[str, Instant]:
 
 
 def _retries(saga: Saga) -> bool:
-    """Whether the saga repeats a launch, or a call of which no attempt has succeeded."""
+    """Whether the saga repeats a launch, or a call that does not poll and of which no attempt has succeeded."""
     repeated = (
         intent
         for intent in saga.intents
@@ -670,6 +672,7 @@ def _retries(saga: Saga) -> bool:
         call.step == LAUNCH
         or (call.method and all(attempt.outcome is not Outcome.SUCCEEDED for attempt in call.attempts))
         for call in repeated
+        if not call.is_polling
     )
 
 
@@ -726,11 +729,12 @@ def _failed_calls(record: Record) -> list[Intent]:
     if not _may_run(record):
         return []
     saga = record.stored.saga
-    looked_up = {call.step for call in saga.pending if call.direction is Direction.LOOKUP and awaits_answer(call)}
+    lookups = (call for call in saga.pending if call.direction is Direction.LOOKUP)
+    looked_up = {lookup.step for lookup in lookups if awaits_answer(lookup) and not lookup.is_polling}
     return [
         call
         for call in saga.intents
-        if is_retried(call) or (call.state is IntentState.UNKNOWN and call.step in looked_up)
+        if is_retried(call) or (call.state is IntentState.UNKNOWN and call.step in looked_up and has_error(call))
     ]
 
 

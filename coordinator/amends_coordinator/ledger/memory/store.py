@@ -91,7 +91,8 @@ class Record:
         """See `QueueStates`."""
         calls = list(self.stored.saga.pending)
         under_way = (call for call in calls if call.in_flight or self.waits(WaitKind.SLOT))
-        return any(_queue_name(call) in moving for call in under_way) and not any(call.last_code for call in calls)
+        has_failed = any(call.last_code and not call.is_polling for call in calls)
+        return any(_queue_name(call) in moving for call in under_way) and not has_failed
 
     def is_in_stuck_queue(self, queues: QueueStates) -> bool:
         is_queued = self.waits_for is not None and self.waits_for.name in queues.stuck_ledger_queues

@@ -3,8 +3,8 @@
 A method holds a saga up if the saga has a *failed call* of that method, or is in a stuck queue for it. A saga that is
 on hold or paused does not count. A failed call is one of these:
 
-* A pending call whose last finished attempt has failed.
-* An action that has used up its attempts, while its lookup has no answer.
+* A pending call whose last finished attempt has failed. A poll has not failed.
+* An action that has used up its attempts, while its lookup has no answer and does not poll.
 """
 
 from __future__ import annotations
@@ -40,6 +40,10 @@ def awaits_answer(call: Intent) -> bool:
     return call.state is PENDING and not call.by_client and not is_answered
 
 
+def has_error(call: Intent) -> bool:
+    """A poll step clears both fields when its method answers. A handler that polls with `TryLater` leaves them set."""
+    return bool(call.last_error or call.last_code) and not call.is_polling
+
+
 def is_retried(call: Intent) -> bool:
-    """A successful poll clears both fields."""
-    return awaits_answer(call) and bool(call.last_error or call.last_code)
+    return awaits_answer(call) and has_error(call)

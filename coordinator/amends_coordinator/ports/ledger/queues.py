@@ -77,7 +77,7 @@ class QueueSummary(Struct, frozen=True, kw_only=True):
 
 
 class Retries(NamedTuple):
-    """The calls of one queue that have failed, and are in backoff or in flight again.
+    """The calls of one queue that have failed, and are in backoff or in flight again. A poll has not failed.
 
     Attributes:
         oldest_time: When the oldest was first announced.

@@ -26,6 +26,7 @@ from amends._operator.labels import (
     ignored_label,
     intent_state,
     is_launch,
+    is_polling,
     is_reply,
     letter_advice,
     letter_cause,
@@ -397,7 +398,8 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
     if awaits_child(intent) and intent.last_error:
         yield Text(f"waits: {cut(intent.last_error, LONGEST_ERROR)}", BAD)
     elif intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
-        yield Text(f"error: {cut(intent.last_error, LONGEST_ERROR)}")
+        kind = "polling" if is_polling(intent) else "error"
+        yield Text(f"{kind}: {cut(intent.last_error, LONGEST_ERROR)}")
     if intent.HasField("next_attempt_time"):
         yield Text(due_text(intent), BUSY)
     if (ignored := ignored_label(intent)) not in intent.last_error:  # a timeout's error has the count already

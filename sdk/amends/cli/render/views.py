@@ -20,6 +20,7 @@ from amends._operator.labels import (
     ignored_label,
     intent_state,
     is_launch,
+    is_polling,
     letter_cause,
     role_of,
     step_label,
@@ -277,7 +278,7 @@ def _is_news(saga: Saga, earlier: Intent, intent: Intent) -> bool:
         return False  # `function_lines` reports the runs
     if intent.state != Intent.STATE_PENDING:
         return True
-    if not has_failed(intent):
+    if not (has_failed(intent) or is_polling(intent)):
         return len(saga.intents) <= WHOLE_INTENTS
     has_doubled = intent.attempt_count.bit_length() > earlier.attempt_count.bit_length()
     is_same = (earlier.state, earlier.last_error) == (intent.state, intent.last_error)

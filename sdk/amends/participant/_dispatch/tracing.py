@@ -21,6 +21,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from amends._shared.tracing import record_exception
 from amends.participant._guards import Answer
+from amends.participant._wire import Refusal
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
@@ -49,7 +50,7 @@ ERROR_CODES = frozenset(
         grpc.StatusCode.DATA_LOSS,
     }
 )
-"""The status codes that mark a server span as an error. A rejection does not."""
+"""The status codes that mark a server span as an error. A rejection or a poll does not."""
 
 FAILED = "the span of %s failed; the call continues"
 
@@ -110,7 +111,7 @@ class StepSpan:
             return
         code = grpc.StatusCode.OK if isinstance(verdict, Answer) else verdict.code
         self._span.set_attributes({RPC_STATUS_CODE: code.name, RPC_RESPONSE_STATUS_CODE: code.name})
-        if code in ERROR_CODES:
+        if code in ERROR_CODES and not (isinstance(verdict, Refusal) and verdict.is_poll):
             self._span.set_attribute(ERROR_TYPE, code.name)
             self._span.set_status(Status(StatusCode.ERROR))
 

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.saga import IndexedIntents
-from amends_coordinator.core.model.states import Direction, IntentState
+from amends_coordinator.core.model.saga import POLLING, Attempt, IndexedIntents
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome
 from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.queues import QueueStates
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
-from tests.support.ledger.sagas import after, intent, new, saga
+from tests.support.ledger.sagas import NODE, after, intent, new, saga
 
 pytestmark = pytest.mark.conformance
 
@@ -47,8 +47,60 @@ async def test_the_count_and_the_filter_agree(ledger):
         assert {stored.saga.id for stored in page.sagas} == expected
 
 
+def after_answers(*reasons, call=FAILED, is_in_flight=False):
+    """Return a call whose attempts have asked to try later, with these reasons."""
+    ending = {"end_time": after(1), "status_code": "UNAVAILABLE", "outcome": Outcome.NOT_SENT}
+    attempts = [
+        Attempt(number=number, node=NODE, start_time=after(1), reason=reason, **ending)
+        for number, reason in enumerate(reasons, start=1)
+    ]
+    if is_in_flight:
+        attempts.append(Attempt(number=len(reasons) + 1, node=NODE, start_time=after(2)))
+
+    error = {"last_error": "not yet", "last_code": "UNAVAILABLE"}
+    next_time = None if is_in_flight else after(60)
+    return replace(call, attempt=len(attempts), attempts=tuple(attempts), next_attempt_time=next_time, **error)
+
+
+async def listed(ledger, **filters):
+    page = await ledger.list_sagas(SagaFilter(**filters), limit=100, before=None)
+    return {stored.saga.id for stored in page.sagas}
+
+
+async def test_a_poll_is_in_no_count_sample_or_filter(ledger):
+    for number in range(SAMPLE_SIZE + 1):
+        await store(ledger, f"a-poll-{number}", after_answers(POLLING, POLLING))
+    await store(ledger, "a-poll-in-flight", after_answers(POLLING, is_in_flight=True))
+    await store(ledger, "a-poll-after-failures", after_answers(*[""] * 11, POLLING))
+    await store(ledger, "a-polling-lookup", GIVEN_UP, after_answers(POLLING, call=LOOKUP))
+
+    assert await ledger.failed_calls(QueueStates()) == {}
+    assert await ledger.retries(after(2)) == {}
+    assert (await ledger.measure(after(2))).oldest_stalled_time is None
+
+    await store(ledger, "failed", after_answers(POLLING, *[""] * 10))
+    await store(ledger, "failed-in-flight", after_answers(POLLING, "", is_in_flight=True))
+    failed = {"failed", "failed-in-flight"}
+
+    (calls,) = (await ledger.failed_calls(QueueStates())).values()
+    (retries,) = (await ledger.retries(after(2))).values()
+    assert calls.saga_count == 2
+    assert {call.attempt for call in calls.oldest} == {11, 3}
+    assert retries.call_count == 2
+    assert await listed(ledger, failing_method=SEND) == failed
+    assert await listed(ledger, stalled_since=after(2), without_waits=True) == failed
+
+
+async def test_a_poll_in_a_moving_queue_is_not_stalled(ledger):
+    await store(ledger, "poll", after_answers(POLLING, is_in_flight=True))
+    await store(ledger, "retry", after_answers("", is_in_flight=True))
+
+    assert await listed(ledger, stalled_since=after(2), queues=QueueStates(moving=STUCK.stuck)) == {"retry"}
+
+
 async def test_a_failed_call_is_first_among_many_open_intents(ledger):
-    await store(ledger, "wide", *(replace(CALL, step=f"item.{number}") for number in range(20)), FAILED)
+    others = [replace(call, step=f"item.{number}") for number, call in enumerate([CALL, after_answers(POLLING)] * 10)]
+    await store(ledger, "wide", *others, FAILED)
     await store(ledger, "idle", GIVEN_UP)
 
     found = await ledger.open_intents(["wide", "idle", "missing"])

@@ -12,7 +12,7 @@ from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import Direction, IntentState
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.encryption import keyring_of
-from amends_coordinator.ledger.sql.read.queues import QUEUE_NAME, due_next
+from amends_coordinator.ledger.sql.read.queues import QUEUE_NAME, due_next, is_polling
 from amends_coordinator.ports.ledger.failed_calls import LOOKUP_ANSWERS, SAMPLE_SIZE, FailedCalls
 from amends_coordinator.ports.ledger.function_failures import OPEN_STATES
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
@@ -36,11 +36,11 @@ def _awaits_answer(call: Columns) -> ColumnElement[bool]:
 _CALL = schema.intent.c
 _LOOKUP = schema.intent.alias("lookup").c
 _IS_LOOKED_UP = (
-    select(_awaits_answer(_LOOKUP))
+    select(and_(_awaits_answer(_LOOKUP), ~is_polling(_LOOKUP)))
     .where(_LOOKUP.saga_id == _CALL.saga_id, _LOOKUP.step == _CALL.step, _LOOKUP.direction == Direction.LOOKUP.value)
     .scalar_subquery()
 )
-_HAS_ERROR = or_(_CALL.last_error != "", _CALL.last_code != "")
+_HAS_ERROR = and_(or_(_CALL.last_error != "", _CALL.last_code != ""), ~is_polling(_CALL))
 _HAS_FAILED = and_(
     _HAS_ERROR, or_(_awaits_answer(_CALL), and_(_CALL.state == IntentState.UNKNOWN.value, _IS_LOOKED_UP))
 )

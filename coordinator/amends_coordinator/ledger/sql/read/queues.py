@@ -5,9 +5,25 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Integer, and_, bindparam, false, func, literal_column, or_, select, text, true, union_all
+from sqlalchemy import (
+    Integer,
+    Text,
+    and_,
+    bindparam,
+    case,
+    cast,
+    false,
+    func,
+    literal_column,
+    or_,
+    select,
+    text,
+    true,
+    union_all,
+)
 
 from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.saga import POLLING
 from amends_coordinator.core.model.states import IntentState, Outcome
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.decode import attempts_from_json, is_valid_time
@@ -30,6 +46,17 @@ _CALL = schema.intent.c
 QUEUE_NAME = _CALL.method + " at " + _CALL.participant
 
 
+def is_polling(call: Columns) -> ColumnElement[bool]:
+    """See `Intent.is_polling`. This tests the text of the attempts, because a JSON function would fail on a corrupt row.
+
+    Only an attempt in flight can follow the last one that has ended, and it has no reason yet.
+    """
+    is_in_flight = and_(call.state == IntentState.PENDING.value, call.next_attempt_time.is_(None))
+    number = case((is_in_flight, call.attempt - 1), else_=call.attempt)
+    attempts: ColumnElement[str] = call.attempts
+    return attempts.contains('{"number":' + cast(number, Text) + f',%"reason":"{POLLING}"')
+
+
 def sizes(connection: Connection, now: Instant) -> dict[WaitReason, QueueSize]:
     """Measure each queue. Its sagas are due, apart from held ones in their first backoff."""
     saga = schema.saga.c
@@ -45,7 +72,12 @@ def retries(connection: Connection, now: Instant) -> dict[QueueName, Retries]:
     is_in_no_queue = or_(saga.waits_for == "", saga.due_time > now)  # `sizes` counts the others
     saga_ids = union_all(*due_next(is_in_no_queue))
 
-    has_failed = (_CALL.state == IntentState.PENDING.value, _CALL.method != "", _CALL.last_error != "")
+    has_failed = (
+        _CALL.state == IntentState.PENDING.value,
+        _CALL.method != "",
+        _CALL.last_error != "",
+        ~is_polling(_CALL),
+    )
     # A queued call stores its queue position in `next_attempt_time`, which is never after `updated_time`.
     is_unqueued = or_(_CALL.next_attempt_time.is_(None), _CALL.next_attempt_time > _CALL.updated_time)
     has_time = is_valid_time(_CALL.created_time, connection.dialect.name)
@@ -106,14 +138,15 @@ def is_in_moving_queue(row: Columns) -> ColumnElement[bool]:
     """See `QueueStates`."""
     is_under_way = or_(row.waits_for.startswith(FOR_SLOT), _CALL.next_attempt_time.is_(None))
     has_call = _has_pending_call(row, QUEUE_NAME.in_(bindparam("of_moving_queues", expanding=True)), is_under_way)
-    return and_(has_call, ~_has_pending_call(row, _CALL.last_code != ""))
+    return and_(has_call, ~_has_pending_call(row, _CALL.last_code != "", ~is_polling(_CALL)))
 
 
 def retries_a_call(row: Columns) -> ColumnElement[bool]:
-    """A poll is still pending after a successful attempt, and does not count. A function's launch always does."""
+    """A poll does not count. A poll step is still pending after a successful attempt, as a function's launch is."""
     is_repeated = or_(_CALL.attempt > 1, and_(_CALL.attempt == 1, _CALL.next_attempt_time.is_not(None)))
     has_succeeded = _CALL.attempts.contains(f'"{Outcome.SUCCEEDED.value}"')
-    return _has_pending_call(row, _CALL.method != "", is_repeated, or_(~has_succeeded, _CALL.step == LAUNCH))
+    is_poll = or_(is_polling(_CALL), and_(has_succeeded, _CALL.step != LAUNCH))
+    return _has_pending_call(row, _CALL.method != "", is_repeated, ~is_poll)
 
 
 def _has_pending_call(row: Columns, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:
