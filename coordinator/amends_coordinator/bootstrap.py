@@ -159,9 +159,10 @@ async def _serve_incarnations(
     name_if_new = "" if is_name_set or embedding is None else embedding.ledger_name
 
     while not (has_started and stopping.is_set()):
+        ledger = _new_ledger(settings, exports, embedding, name_if_new)
         coordinator = Coordinator(
             settings,
-            ledger=_new_ledger(settings, exports, embedding, name_if_new),
+            ledger=ledger,
             server=server,
             on_event=on_event,
             exports=exports,
@@ -172,7 +173,7 @@ async def _serve_incarnations(
         failure: LedgerError | None = None
         try:
             port = await coordinator.start()
-            _warn_if_unnamed(settings, name_if_new)
+            _warn_about_name(settings.ledger_name, ledger.former_name, name_if_new)
             if ready is not None and not has_started:
                 ready(target(settings.host, port))
             has_started = True
@@ -181,7 +182,7 @@ async def _serve_incarnations(
             return
         except LedgerNameError as error:
             if is_name_set:
-                raise
+                raise LedgerError(f"this node has the ledger name {settings.ledger_name!r}, but {error}") from error
             failure = error
         except (LedgerLockedError, LedgerUnavailableError, NodeFencedError) as error:
             # A first start fails at once. A node that has already served keeps trying to get its ledger back.
@@ -192,7 +193,7 @@ async def _serve_incarnations(
             await (coordinator.stop(settings.stop_grace_s) if failure is None else coordinator.abandon())
 
         if isinstance(failure, LedgerNameError):  # an incarnation is wired with the name before it opens the ledger
-            settings = settings.model_copy(update={"ledger_name": failure.stored})
+            settings = _adopt_name(settings, failure)
         elif isinstance(failure, NodeFencedError):
             _log.warning(names.NODE_FENCED, **{names.ERROR: str(failure)})
             if metrics is not None:
@@ -203,9 +204,21 @@ async def _serve_incarnations(
                 await asyncio.wait_for(stopping.wait(), RETRY_DELAY_S)
 
 
-def _warn_if_unnamed(settings: Settings, name: str) -> None:
-    """A used ledger takes no name, because a running saga would repeat its calls with new keys."""
-    if settings.ledger_name == DEFAULT_LEDGER_NAME and name not in {"", DEFAULT_LEDGER_NAME}:
+def _adopt_name(settings: Settings, error: LedgerNameError) -> Settings:
+    if error.used_by:  # A stored name is meant to be used without the setting.
+        repair = f"set AMENDS_LEDGER_NAME={error.name}, or the name is lost at a start without sagas or peers"
+        _log.warning(names.LEDGER_NAME_ADOPTED, **{names.LEDGER_NAME: error.name, names.REPAIR: repair})
+    return settings.model_copy(update={"ledger_name": error.name})
+
+
+def _warn_about_name(used: str, former: str, name: str) -> None:
+    """Warn if the keys have changed, or if they lack the `name` of the application."""
+    if former:
+        repair = f"if this is a mistake, set AMENDS_LEDGER_NAME={former}"
+        fields = {names.LEDGER_NAME: used, names.FORMER_NAME: former, names.REPAIR: repair}
+        _log.warning(names.LEDGER_RENAMED, **fields)
+    elif used == DEFAULT_LEDGER_NAME and name not in {"", DEFAULT_LEDGER_NAME}:
+        # A used ledger takes no name, because a running saga would repeat its calls with new keys.
         repair = (
             f"when every saga has ended, stop all workers and set AMENDS_LEDGER_NAME={name}; "
             f"to keep the present keys, set it to {DEFAULT_LEDGER_NAME}"
@@ -223,7 +236,7 @@ def _new_ledger(settings: Settings, exports: Exports | None, embedding: Embeddin
         batch_written=None if metrics is None else metrics.batch_written,
         letters_opened=None if metrics is None else metrics.letters_opened,
         application=None if embedding is None else embedding.application,
-        name=settings.ledger_name,
+        settings=settings.recorded(),
         name_if_new=name_if_new,
     )
 

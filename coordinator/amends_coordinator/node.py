@@ -200,6 +200,7 @@ class Coordinator:
             asyncio.create_task(self._capacity.run(), name="share capacity"),
             asyncio.create_task(self._participants.watch_for_frozen_instances(), name="watch for frozen instances"),
             asyncio.create_task(self._report_fenced_peers(), name="report fenced peers"),
+            asyncio.create_task(self._compare_settings(), name="compare settings"),
             *self._start_export_tasks(),
         )
         if isinstance(self._participants, PausableParticipants):
@@ -269,6 +270,19 @@ class Coordinator:
                 self._exports.metrics.peer_fenced()
             if traces is not None:
                 await traces.replay(self._ledger, peer, fenced_time=self._clock.now())
+
+    async def _compare_settings(self) -> None:
+        """Warn about each peer with other shared settings. One that another release does not record is no difference."""
+        own = self._settings.recorded().shared
+        while True:
+            peer = await self._engine.membership.live_peers.get()
+            differences = [
+                f"{variable} is {value} there and {own[variable]} here"
+                for variable, value in peer.shared_settings.items()
+                if own.get(variable, value) != value
+            ]
+            if differences:
+                _log.warning(names.SETTINGS_DIFFER, **{names.NODE: peer.node_id, names.DIFFERENCES: differences})
 
     async def _serve_liveness_unless(self, opened: asyncio.Event) -> None:
         try:

@@ -31,7 +31,7 @@ async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerat
             await coordinator.start()  # Only `run` would claim sagas.
         except LedgerNameError as error:  # Responses show idempotency keys.
             await coordinator.abandon()
-            coordinator = _coordinator(settings.model_copy(update={"ledger_name": error.stored}), server)
+            coordinator = _coordinator(settings.model_copy(update={"ledger_name": error.name}), server)
             await coordinator.start()
         yield
     finally:
@@ -41,5 +41,5 @@ async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerat
 def _coordinator(settings: Settings, server: ApiServer) -> Coordinator:
     url = settings.ledger_url
     key_file = settings.encryption_key_file
-    ledger = open_read_only(url, schema=settings.ledger_schema, key_file=key_file, name=settings.ledger_name)
+    ledger = open_read_only(url, schema=settings.ledger_schema, key_file=key_file, settings=settings.recorded())
     return Coordinator(settings, ledger=ledger, server=server)

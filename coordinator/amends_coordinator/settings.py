@@ -14,6 +14,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from amends._shared.inputs import clean, expand_home, parse_count, parse_seconds, parse_size
 from amends_coordinator.auth.addresses import AllowList
+from amends_coordinator.ports.ledger.cluster import NodeSettings
 from amends_coordinator.telemetry.config import TelemetryConfig, is_loopback
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ MISSPELLING_CUTOFF = 0.85
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 
 _SECRET_FIELDS = frozenset({"ledger_url", "otlp_endpoint", "jwks"})  # may contain a password, so errors omit them
+_SHARED_FILES = ("encryption_key_file", "auth_file", "participant_ca_file")
 _CLIENT_VARIABLES = frozenset(
     f"{PREFIX}{name}" for name in ("CA_FILE", "CERT_FILE", "KEY_FILE", "SOCKET_DIR", "TOKEN_FILE")
 )
@@ -135,8 +137,9 @@ class Settings(BaseSettings):
     """Starts not yet durable for each principal; 0 means unlimited. Without authentication it applies only if set."""
 
     ledger_name: str = Field(default="default", pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
-    """Part of every idempotency key's UUID, so that staging and production can share a participant. Never change it
-    while sagas run. If it is unset, a new embedded ledger stores the application's `name`, which every node then uses.
+    """Part of every idempotency key's UUID, so that staging and production can share a participant. A node cannot
+    change it beside a running node, or while a saga is unfinished: it adopts their name if this is unset, and otherwise
+    refuses to start. If it is unset, a new embedded ledger stores the application's `name`, which every node then uses.
     """
 
     node_name: str = Field(default="", pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,63})?$")
@@ -279,6 +282,24 @@ class Settings(BaseSettings):
     def effective_saga_limit_bytes(self) -> int:
         default_bytes = 64 * max(self.payload_limit_bytes, 1 << 20)
         return self.saga_limit_bytes or default_bytes
+
+    def recorded(self) -> NodeSettings:
+        """Return what the node records in the ledger. Of a file, that is only whether it is set."""
+        numbers = {
+            "retention_s": self.retention_s,
+            "delete_after_s": self.delete_after_s,
+            "payload_limit_bytes": self.payload_limit_bytes,
+            "saga_limit_bytes": self.effective_saga_limit_bytes,
+        }
+        shared = {"ledger_name": self.ledger_name}
+        shared |= {name: f"{number:.15g}" for name, number in numbers.items()}
+        shared |= {name: "set" if getattr(self, name) else "unset" for name in _SHARED_FILES}
+        return NodeSettings(
+            ledger_name=self.ledger_name,
+            is_name_set="ledger_name" in self.model_fields_set,
+            starts_held=self.start_held,
+            shared={f"{PREFIX}{name.upper()}": value for name, value in shared.items()},
+        )
 
     def telemetry(self) -> TelemetryConfig:
         """Combine these settings with the `OTEL_*` variables."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import Ledger, LettersOpened
-    from amends_coordinator.ports.ledger.cluster import Application
+    from amends_coordinator.ports.ledger.cluster import Application, NodeSettings
 
 MEMORY_URL = "memory:"
 DEFAULT_LEASE_S = 10.0
@@ -31,7 +31,7 @@ def open_ledger(  # noqa: PLR0913 - each option has a default and is given by na
     batch_written: Callable[[int, float], None] | None = None,
     letters_opened: LettersOpened | None = None,
     application: Application | None = None,
-    name: str = "",
+    settings: NodeSettings | None = None,
     name_if_new: str = "",
 ) -> Ledger:
     """Create the adapter for a URL. The caller then calls its `open` method.
@@ -44,7 +44,7 @@ def open_ledger(  # noqa: PLR0913 - each option has a default and is given by na
         batch_written: Called in the writer thread with the size and duration (seconds) of each committed batch.
         letters_opened: Called with the reason and count of dead letters opened outside a decision.
         application: The application that embeds this node. Only its nodes may then share the ledger.
-        name: The ledger name in this node's idempotency keys. `open` raises `LedgerNameError` if another is stored.
+        settings: What this node records. `open` raises `LedgerNameError` if it must use another ledger name.
         name_if_new: The name to store if this is the first node of a new ledger.
     """
     if url == MEMORY_URL:
@@ -60,19 +60,19 @@ def open_ledger(  # noqa: PLR0913 - each option has a default and is given by na
         batch_written=batch_written,
         letters_opened=letters_opened,
         application=application,
-        name=name,
+        settings=settings,
         name_if_new=name_if_new,
     )
 
 
-def open_read_only(url: str, *, schema: str, key_file: str, name: str = "") -> Ledger:
+def open_read_only(url: str, *, schema: str, key_file: str, settings: NodeSettings | None = None) -> Ledger:
     """Like `open_ledger`, for a SQL ledger that is only read."""
     from amends_coordinator.ledger.sql.encryption import load_keyring
     from amends_coordinator.ledger.sql.ledger import ReadOnlyLedger
 
     dialect = dialect_of(url, schema=schema)
     dialect.keyring = load_keyring(key_file)
-    return ReadOnlyLedger(dialect, name=name)
+    return ReadOnlyLedger(dialect, settings=settings)
 
 
 def upgrade(url: str, *, schema: str = "", application: Application | None = None) -> None:

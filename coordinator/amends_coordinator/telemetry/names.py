@@ -40,6 +40,9 @@ FIELDS = "fields"
 VARIABLE = "variable"
 SETTING = "setting"
 WAITS_FOR = "waits_for"
+LEDGER_NAME = "ledger_name"
+FORMER_NAME = "former_name"
+DIFFERENCES = "differences"
 
 # ---- events ----------------------------------------------------------------------------------------------------------
 # Each docstring gives the level and the meaning, for docs/reference/log-events.md.
@@ -91,6 +94,12 @@ BREAKPOINTS_ON = (
 """Warning: The node started with the setting `breakpoints`. `repair` says how to turn it off."""
 LEDGER_UNNAMED = "name= is not part of this ledger's idempotency keys, so another application may send the same ones"
 """Warning: An embedded application has a name that its ledger did not store at first. `repair` has the remedy."""
+LEDGER_NAME_ADOPTED = "AMENDS_LEDGER_NAME is unset, so this node adopts the name that the ledger is using"
+"""Warning: The node took the name of a running node or of unfinished sagas. `repair` has the remedy."""
+LEDGER_RENAMED = "the ledger's name has changed, and so have its idempotency keys"
+"""Warning: The last node used `former_name`. This is expected once after a rename, and on a copy of a ledger."""
+SETTINGS_DIFFER = "a running node has other settings; give all nodes the same ones"
+"""Warning: `node` differs in the shared settings that `differences` lists. This is expected during a rollout."""
 NODE_STOPPING = "node stopping"
 """Info: The node began to shut down."""
 NODE_STOPPED = "node stopped"

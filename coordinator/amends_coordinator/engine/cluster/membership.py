@@ -26,11 +26,11 @@ from amends_coordinator.engine.cluster.clock import LedgerClock
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from amends_coordinator.core.model.ids import Instant, NodeId
     from amends_coordinator.engine.execution.context import ExecutionContext
-    from amends_coordinator.ports.ledger.cluster import ClusterView
+    from amends_coordinator.ports.ledger.cluster import ClusterView, Member
 
 MAX_ROUND_LEASES = 0.4
 """No round counts for more of a lease. A live node that shares a slow database has three rounds for its heartbeat."""
@@ -51,6 +51,10 @@ class Membership:
         self.last_round_failed = False
         self.fenced_peers: asyncio.Queue[NodeId] = asyncio.Queue()
         """The nodes that this one has fenced."""
+        self.live_peers: asyncio.Queue[Member] = asyncio.Queue()
+        """Each peer, once its heartbeat has been seen to change. A crashed predecessor never appears."""
+        self._first_heartbeats: dict[NodeId, Instant | None] = {}
+        self._live_ids: set[NodeId] = set()
 
     async def join(self) -> None:
         """Set the clock. This must precede the node's first decision."""
@@ -102,11 +106,21 @@ class Membership:
             self._on_orphans()
         return view
 
+    def _notice_live(self, peers: Sequence[Member]) -> None:
+        earlier = self._first_heartbeats
+        self._first_heartbeats = {peer.node_id: earlier.get(peer.node_id, peer.heartbeat_time) for peer in peers}
+        live = [peer for peer in peers if peer.heartbeat_time != self._first_heartbeats[peer.node_id]]
+        for peer in live:
+            if peer.node_id not in self._live_ids:
+                self.live_peers.put_nowait(peer)
+        self._live_ids = {peer.node_id for peer in live}
+
     async def _observe(self) -> None:
         """Fence each peer whose heartbeat this node has watched stay unchanged for that peer's whole lease."""
         context = self._context
         view = await self._read()
         peers = [member for member in view.members if member.node_id != context.node]
+        self._notice_live(peers)
 
         previous_s = self._observed_s
         self._observed_s = context.clock.elapsed_s()

@@ -202,11 +202,7 @@ class OperatorService:
         before = checks.text_page_token("page_token", request.page_token)
         checks.raise_if_any()
 
-        rows = [
-            row
-            for row in await self._ledger.list_nodes()
-            if before is None or (row.started_time, str(row.node_id)) < before
-        ]
+        rows = await self._ledger.list_nodes(active_only=request.active_only, before=before, limit=size + 1)
         last = rows[size - 1] if len(rows) > size else None
         return pb.ListNodesResponse(
             nodes=map(node_message, rows[:size]),

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 class MemoryClusterStore(MemoryAccess):
     crashed_nodes: Sequence[NodeId] = ()
+    former_name = ""
 
     @property
     def shared(self) -> bool:

@@ -183,13 +183,16 @@ class MemoryOperatorStore(MemoryAccess):
                     outcomes.compensation_us.append(saga.ended_time - saga.failure.time)
         return by_definition
 
-    async def list_nodes(self) -> Sequence[NodeRow]:
+    async def list_nodes(
+        self, *, active_only: bool = False, before: tuple[Instant, str] | None = None, limit: int | None = None
+    ) -> Sequence[NodeRow]:
         await self._reading()
         rows = (
             NodeRow(node_id=node_id, started_time=node.started, heartbeat_time=node.heartbeat, fenced=node.fenced)
             for node_id, node in self.store.nodes.items()
+            if not (active_only and node.fenced) and (before is None or (node.started, str(node_id)) < before)
         )
-        return sorted(rows, key=lambda row: (row.started_time, row.node_id), reverse=True)
+        return sorted(rows, key=lambda row: (row.started_time, row.node_id), reverse=True)[:limit]
 
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
         await self._writing()

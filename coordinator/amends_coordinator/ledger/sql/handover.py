@@ -32,8 +32,17 @@ from sqlalchemy import (
 from amends_coordinator.core.model.ids import Instant, NodeId
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.ledger.sql.instants import text_to_instant
-from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, lock_sagas, update_sagas
-from amends_coordinator.ledger.sql.schema import ACTIVE, NODE_SEPARATOR, PAUSED_TIME, UNFINISHED, intent, node, saga
+from amends_coordinator.ledger.sql.membership import IS_IN_FLIGHT, SLICE, is_released, lock_sagas, update_sagas
+from amends_coordinator.ledger.sql.schema import (
+    ACTIVE,
+    NODE_SEPARATOR,
+    PAUSED_TIME,
+    UNFINISHED,
+    UNRELEASED,
+    intent,
+    node,
+    saga,
+)
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
@@ -63,7 +72,7 @@ _IS_UNDECIDED = func.substr(saga.c.written_by, 1, func.length(saga.c.owner) + 1)
 _LAST_TIME = text_to_instant("9999-12-31 23:59:59.999999")
 """A corrupt time that sorts after this one would never come."""
 
-_HAS_UNKNOWN_OWNER = saga.c.owner.not_in(select(node.c.node_id))
+_HAS_UNKNOWN_OWNER = and_(saga.c.owner.is_not(None), is_released(saga.c.owner).is_(None))
 """The owner is corrupt, so every release takes the saga."""
 
 _IS_CORRUPT = or_(saga.c.state.not_in(_STATES), saga.c.due_time > _LAST_TIME, saga.c.goes_first.not_in([True, False]))
@@ -116,7 +125,7 @@ class Release(NamedTuple):
 
 def release_orphans(connection: Connection) -> Release | None:
     """Release the first page of the nodes that were fenced and may still own sagas, and return what is left."""
-    owners = connection.execute(select(node.c.node_id).where(node.c.fenced, ~node.c.released)).scalars().all()
+    owners = connection.execute(select(node.c.node_id).where(node.c.fenced, text(UNRELEASED))).scalars().all()
     return release_page(connection, Release(owners, crashed=True)) if owners else None
 
 

@@ -7,7 +7,9 @@ import sys
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
 
 from amends._shared.repair import repair_advice
 from amends._shared.threads import to_thread
@@ -16,7 +18,7 @@ from amends_coordinator.core.model.states import DeadLetterReason
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
-from amends_coordinator.ledger.sql import expiry, handover, holds, membership, migrate, sizes
+from amends_coordinator.ledger.sql import expiry, handover, holds, ledger_name, membership, migrate, sizes
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
 from amends_coordinator.ledger.sql.postgresql import frozen_sessions
 from amends_coordinator.ledger.sql.read import dead_letters, older_schema, open_calls, queues, reads
@@ -36,6 +38,7 @@ from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
     AbortResult,
     LedgerError,
+    LedgerNameError,
     LedgerSchemaError,
     LedgerUnavailableError,
     NodeFencedError,
@@ -50,9 +53,8 @@ from amends_coordinator.sizes import INLINE_BYTES, ROW_BYTES, SMALL_SAGA_BYTES, 
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
-    from typing import Any
 
-    from sqlalchemy import Connection, Row
+    from sqlalchemy import Connection
 
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
@@ -84,6 +86,7 @@ if TYPE_CHECKING:
         Application,
         ClusterView,
         Member,
+        NodeSettings,
         RegistryChanges,
         SlotReservation,
     )
@@ -107,8 +110,8 @@ T = TypeVar("T")
 DEAD_LETTER_BATCH = 100
 """The maximum number of dead letters opened per transaction."""
 
-FOREIGN_NODE_PAUSE_S = 0.25
-"""The delay between looks at the heartbeat of another application's node."""
+RIVAL_PAUSE_S = 0.25
+"""The delay between looks at the heartbeat of a node with another application or ledger name."""
 
 STRANDED_INTERVAL_S = 0.5
 """The least time between searches for sagas at a node with another version of the application."""
@@ -169,11 +172,11 @@ class SqlLedger:
         batch_written: BatchWritten | None = None,
         letters_opened: LettersOpened | None = None,
         application: Application | None = None,
-        name: str = "",
+        settings: NodeSettings | None = None,
         name_if_new: str = "",
     ) -> None:
         self._application = application
-        self._name = name
+        self._settings = settings
         self._name_if_new = name_if_new
         self._next_stranded_s = 0.0
         self._dialect = dialect
@@ -190,6 +193,7 @@ class SqlLedger:
         self.keeps_whole_responses = False
         self.unlimited_until: Instant | None = None
         self.crashed_nodes: Sequence[NodeId] = ()
+        self.former_name = ""
 
     @property
     def statistics(self) -> Statistics:
@@ -234,29 +238,49 @@ class SqlLedger:
             await self._report_newer_formats(access)
 
     async def _register(self, access: _Access, lease_s: float) -> None:
-        """Join the cluster. A node of another application may have been killed, so wait for its next heartbeat."""
-
-        def register(connection: Connection) -> Row[Any] | None:
-            self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
-            self.unlimited_until = migrate.unlimited_until(connection)
-            if self._name:
-                # This precedes `membership.register`, because only a ledger without node rows takes a name.
-                membership.name_new_ledger(connection, self._name_if_new)
-                membership.require_name(connection, self._name)
-            if not self.shared:
-                # `membership.register` is about to fence these nodes. This node then exports their lost spans.
-                self.crashed_nodes = membership.unfenced_nodes(connection)
-            foreign = membership.register(connection, self._dialect, access.node, lease_s, self._application)
-            if foreign is None:
-                register_key(connection, self._dialect, access.node)
-            return foreign
-
+        """Join the cluster. A rival may have been killed, or run on another copy, so wait for its next heartbeat."""
+        register = partial(self._try_to_register, node=access.node, lease_s=lease_s)
         heartbeats: dict[str, Instant | None] = {}
-        while (foreign := await access.writer.run_unfenced(register, wait_briefly=False)) is not None:
-            first_heartbeat = heartbeats.setdefault(foreign.node_id, foreign.heartbeat_time)
-            if first_heartbeat != foreign.heartbeat_time:
-                raise membership.foreign_node_error(foreign, self._application, self._dialect.place)
-            await asyncio.sleep(FOREIGN_NODE_PAUSE_S)
+        while (rival := await access.writer.run_unfenced(register, wait_briefly=False)) is not None:
+            first_heartbeat = heartbeats.setdefault(rival.node_id, rival.heartbeat_time)
+            if first_heartbeat != rival.heartbeat_time:
+                raise rival.error
+            await asyncio.sleep(RIVAL_PAUSE_S)
+
+    def _try_to_register(self, connection: Connection, node: NodeId, lease_s: float) -> membership.Rival | None:
+        dialect = self._dialect
+        membership.lock_out_starts(connection, dialect)
+        self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
+        self.unlimited_until = migrate.unlimited_until(connection)
+
+        if self.shared and (rival := membership.foreign_node(connection, self._application, dialect.place)):
+            return rival
+
+        settings = self._settings
+        if settings is not None:
+            settings = replace(settings, database=dialect.marks(connection))
+            if rival := self._check_name(connection, settings):
+                return rival
+
+        if not self.shared:
+            # `membership.register` is about to fence these nodes. This node then exports their lost spans.
+            self.crashed_nodes = membership.unfenced_nodes(connection)
+        membership.register(connection, dialect, node, lease_s, self._application, settings)
+        register_key(connection, dialect, node)
+        return None
+
+    def _check_name(self, connection: Connection, own: NodeSettings) -> membership.Rival | None:
+        """Apply the rules of `ledger_name`, before this node has a row."""
+        ledger_name.store_if_new(connection, self._name_if_new)
+        is_stored = ledger_name.require_stored(connection, own.ledger_name)
+
+        last = ledger_name.last_record(connection)
+        if last is not None and last.ledger_name != own.ledger_name:
+            self.former_name = last.ledger_name
+            if not is_stored:
+                ledger_name.require_unchanged(connection, self._dialect, own, last)
+
+        return ledger_name.peer_with_other_name(connection, own) if self.shared and not is_stored else None
 
     async def _report_newer_formats(self, access: _Access) -> None:
         """Open dead letters for sagas that a newer release wrote, because this node never claims them."""
@@ -670,8 +694,11 @@ class SqlLedger:
     async def count_outcomes(self, edges: Sequence[Instant]) -> Mapping[str, Outcomes]:
         return await self._opened().pool.run(partial(count_outcomes, edges=edges))
 
-    async def list_nodes(self) -> Sequence[NodeRow]:
-        return await self._opened().pool.run(dead_letters.nodes)
+    async def list_nodes(
+        self, *, active_only: bool = False, before: tuple[Instant, str] | None = None, limit: int | None = None
+    ) -> Sequence[NodeRow]:
+        query = partial(dead_letters.nodes, active_only=active_only, before=before, limit=limit)
+        return await self._opened().pool.run(query)
 
     async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
         await self._opened().writer.run(lambda connection: holds.place(connection, self._dialect, hold, audit))
@@ -746,12 +773,24 @@ class ReadOnlyLedger(SqlLedger):
         try:
             if revision < REVISION:
                 await pool.run(older_schema.adapt_queries)
-            if self._name and revision >= membership.STORED_NAME_REVISION:
-                await pool.run(partial(membership.require_name, name=self._name))
+            await pool.run(partial(self._require_name, revision=revision))
             await pool.run(partial(require_keys, dialect=self._dialect))
         except BaseException:
             await self.close()
             raise
+
+    def _require_name(self, connection: Connection, revision: str) -> None:
+        """Responses show idempotency keys. So a reader without a name of its own needs that of the last node."""
+        own = self._settings
+        if own is None or revision < ledger_name.STORED_NAME_REVISION:
+            return
+        is_stored = ledger_name.require_stored(connection, own.ledger_name)
+        if is_stored or own.is_name_set or revision < ledger_name.RECORDED_NAME_REVISION:
+            return
+
+        last = ledger_name.last_record(connection)
+        if last is not None and last.ledger_name != own.ledger_name:
+            raise LedgerNameError(last.ledger_name, used_by="the last node")
 
     async def cluster(self) -> ClusterView:
         return await self._opened().pool.run(partial(membership.view, dialect=self._dialect))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from sqlalchemy import (
@@ -33,6 +33,7 @@ from amends_coordinator.ledger.sql.schema import (
     ACTIVE,
     PAUSED_TIME,
     REVISION,
+    UNRELEASED,
     compatibility,
     intent,
     node,
@@ -40,18 +41,18 @@ from amends_coordinator.ledger.sql.schema import (
 )
 from amends_coordinator.ports.ledger import (
     ForeignNodeError,
-    LedgerNameError,
+    LedgerError,
     LedgerSchemaError,
     LedgerUnavailableError,
     NodeFencedError,
 )
-from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, SlotReservation
+from amends_coordinator.ports.ledger.cluster import Application, ClusterView, Member, NodeSettings, SlotReservation
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.queues import QueueSummary
 from amends_coordinator.ports.ledger.waiting import CRASH_QUEUES
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from sqlalchemy import ColumnElement, Connection, Row
 
@@ -62,13 +63,26 @@ SLICE = 500
 
 STRANDED_PER_CLAIM = 100
 
-STORED_NAME_REVISION = "0022"
-"""Nodes before this revision ignore a stored ledger name, so they would send other idempotency keys."""
+IS_UNFENCED = and_(text(UNRELEASED), ~node.c.fenced)
+"""Only a fenced node is released. The first condition selects the index, which has no former nodes."""
+
+
+class Rival(NamedTuple):
+    """A node with a lease that a starting node must not run beside. `error` applies if it proves to be alive."""
+
+    node_id: NodeId
+    heartbeat_time: Instant | None
+    error: LedgerError
+
+
+def is_released(owner: ColumnElement[str]) -> ColumnElement[bool]:
+    """Null for an unknown node. With EXISTS or IN, PostgreSQL may read every former node into a hash table."""
+    return select(node.c.released).where(node.c.node_id == owner).correlate_except(node).scalar_subquery()
 
 
 def is_unowned(owner: ColumnElement[str]) -> ColumnElement[bool]:
     """An unloaded or ended saga keeps the id of its last owner, and can become due after that node is gone."""
-    return or_(owner.is_(None), exists().where(node.c.node_id == owner, node.c.released))
+    return or_(owner.is_(None), is_released(owner).is_(true()))
 
 
 IS_UNOWNED = is_unowned(saga.c.owner)
@@ -84,25 +98,25 @@ _DATABASE_TIME = func.clock_timestamp(type_=InstantType())
 _LOCK_OWN_ROW = (
     select(node.c.node_id).where(node.c.node_id == bindparam("me")).with_for_update(read=True, key_share=True)
 )
-_UNRELEASED = select(node).where(~node.c.released).order_by(node.c.started_time, node.c.node_id)
+_UNRELEASED = select(node).where(text(UNRELEASED)).order_by(node.c.started_time, node.c.node_id)
 
 
-def register(
-    connection: Connection, dialect: SqlDialect, node_id: NodeId, lease_s: float, application: Application | None = None
-) -> Row[Any] | None:
-    """Insert this node's row, or return that of a node which it must not run beside.
-
-    On an unshared ledger the caller holds the lock, so all other nodes are dead.
-    """
-    # The row lock keeps a contracting migration, or an embedded node that starts now, from overlooking this node.
-    locked = select(compatibility.c.oldest_revision).with_for_update(read=application is None)
-    oldest = connection.execute(locked).scalar()
+def lock_out_starts(connection: Connection, dialect: SqlDialect) -> None:
+    """Keep a contracting migration, or a node that starts now, from overlooking the node of this transaction."""
+    oldest = connection.scalar(select(compatibility.c.oldest_revision).with_for_update())
     if oldest is not None and oldest > REVISION:
         raise LedgerSchemaError(f"the ledger at {dialect.place} needs revision {oldest} or later: upgrade amends")
 
-    if dialect.shared and (foreign := _foreign_node(connection, application)) is not None:
-        return foreign
 
+def register(
+    connection: Connection,
+    dialect: SqlDialect,
+    node_id: NodeId,
+    lease_s: float,
+    application: Application | None,
+    settings: NodeSettings | None,
+) -> None:
+    """Insert this node's row. On an unshared ledger the caller holds the lock, so all other nodes are dead."""
     started_time = _DATABASE_TIME if dialect.shared else Instant(time.time_ns() // 1_000)
     row = {"node_id": node_id, "fenced": False, "format": FORMAT, "revision": REVISION, "login": dialect.login}
     if application is not None:
@@ -113,44 +127,41 @@ def register(
                 "code_version": application.code_version,
             }
         )
+    if settings is not None:
+        row["settings"] = msgspec.json.encode(settings).decode()
     connection.execute(dialect.insert_new(node).values(started_time=started_time, lease_us=round(lease_s * 1e6), **row))
 
     if not dialect.shared:
-        connection.execute(update(node).where(node.c.node_id != node_id, ~node.c.fenced).values(fenced=True))
-    return None
+        connection.execute(update(node).where(node.c.node_id != node_id, IS_UNFENCED).values(fenced=True))
 
 
 def unfenced_nodes(connection: Connection) -> list[NodeId]:
-    return [NodeId(node_id) for node_id in connection.scalars(select(node.c.node_id).where(~node.c.fenced))]
+    return [NodeId(node_id) for node_id in connection.scalars(select(node.c.node_id).where(IS_UNFENCED))]
 
 
-def name_new_ledger(connection: Connection, name: str) -> None:
-    """Store a name if no node has used the ledger, so that no key changes. Call it in the transaction of `register`."""
-    unnamed = select(compatibility.c.oldest_revision).where(compatibility.c.ledger_name.is_(None))
-    oldest = connection.scalar(unnamed.with_for_update())
-    if name and oldest is not None and connection.scalar(select(node.c.node_id).limit(1)) is None:
-        oldest = max(oldest, STORED_NAME_REVISION)
-        connection.execute(update(compatibility).values(ledger_name=name, oldest_revision=oldest))
-
-
-def require_name(connection: Connection, name: str) -> None:
-    """Raise `LedgerNameError` if the ledger stores another name."""
-    stored = connection.scalar(select(compatibility.c.ledger_name))
-    if stored and stored != name:
-        raise LedgerNameError(stored)
-
-
-def _foreign_node(connection: Connection, application: Application | None) -> Row[Any] | None:
-    """Return a node that runs another application and holds a lease. Those whose lease has ended are fenced."""
+def find_rival(connection: Connection, conflict: Callable[[Row[Any]], LedgerError | None]) -> Rival | None:
+    """Return a node that has a `conflict` with this one and holds a lease. Those whose lease has ended are fenced."""
     now = connection.execute(select(_DATABASE_TIME)).scalar_one()
-    for row in connection.execute(select(node).where(~node.c.fenced).order_by(node.c.node_id)).all():
-        other = Application.from_json(row.application)
-        if other == application or (other and application and other.is_version_of(application)):
+    for row in connection.execute(select(node).where(IS_UNFENCED).order_by(node.c.node_id)).all():
+        error = conflict(row)
+        if error is None:
             continue
         if _lease_end_time(row) > now:
-            return row
+            return Rival(row.node_id, row.heartbeat_time, error)
         connection.execute(update(node).where(node.c.node_id == row.node_id).values(fenced=True))
     return None
+
+
+def foreign_node(connection: Connection, application: Application | None, place: str) -> Rival | None:
+    """Return a node that runs another application and holds a lease."""
+
+    def conflict(row: Row[Any]) -> ForeignNodeError | None:
+        other = Application.from_json(row.application)
+        if other == application or (other and application and other.is_version_of(application)):
+            return None
+        return _foreign_node_error(row, application, place)
+
+    return find_rival(connection, conflict)
 
 
 def _lease_end_time(row: Row[Any]) -> int:
@@ -159,7 +170,7 @@ def _lease_end_time(row: Row[Any]) -> int:
     return last_seen_time + lease_us
 
 
-def foreign_node_error(row: Row[Any], application: Application | None, place: str) -> ForeignNodeError:
+def _foreign_node_error(row: Row[Any], application: Application | None, place: str) -> ForeignNodeError:
     other = Application.from_json(row.application)
     if other is None:
         advice = "Connect to it with SagaClient and ParticipantServer, stop it first, or embed another ledger"
@@ -213,6 +224,7 @@ def view(connection: Connection, dialect: SqlDialect) -> ClusterView:
             lease_s=row.lease_us / 1e6,
             slots={key: SlotReservation(*counts) for key, counts in json.loads(row.slots).items()},
             queues=_queues(row.lines),
+            shared_settings=NodeSettings.shared_from_json(row.settings),
         )
         for row in rows
         if not row.fenced
@@ -263,7 +275,7 @@ def take_over(connection: Connection, node_id: NodeId, saga_id: SagaId) -> None:
 
 def take_over_stranded(connection: Connection, node_id: NodeId, application: Application) -> None:
     """Take sagas with a call that their owner's version of the application cannot serve, and this version may."""
-    for peer in connection.execute(select(node).where(~node.c.fenced)).all():
+    for peer in connection.execute(select(node).where(IS_UNFENCED)).all():
         other = Application.from_json(peer.application)
         if other is None:
             continue

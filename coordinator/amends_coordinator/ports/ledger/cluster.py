@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -47,15 +49,47 @@ class Application:
         return self.name == other.name and fewer <= more and bool(fewer) == bool(more)
 
 
+class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node records about its settings. It has no secret.
+
+    Attributes:
+        ledger_name: The name in its idempotency keys.
+        is_name_set: Whether that name is more than the default: it was set, or taken from the ledger.
+        starts_held: Whether it places a hold on everything, as after a restore.
+        shared: The settings that all nodes of a ledger should share, by variable.
+        database: Marks of the database, which the ledger adds. A copy of the ledger has none of them.
+    """
+
+    ledger_name: str
+    is_name_set: bool = False
+    starts_held: bool = False
+    shared: dict[str, str] = {}
+    database: tuple[str, ...] = ()
+
+    @classmethod
+    def from_json(cls, text: str | None) -> NodeSettings | None:
+        """Parse what a node has stored. An older node stores nothing, and a damaged row must not stop any node."""
+        try:
+            return msgspec.json.decode(text, type=cls) if text else None
+        except (msgspec.DecodeError, UnicodeError):
+            return None
+
+    @classmethod
+    def shared_from_json(cls, text: str | None) -> Mapping[str, str]:
+        settings = cls.from_json(text)
+        return {} if settings is None else settings.shared
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """An unfenced node. `slots` is keyed by participant instance."""
+    """An unfenced node. `slots` is keyed by participant instance, and `shared_settings` is as in `NodeSettings`."""
 
     node_id: NodeId
     heartbeat_time: Instant | None
     lease_s: float
     slots: Mapping[str, SlotReservation]
     queues: Sequence[QueueSummary] = ()
+    shared_settings: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +138,11 @@ class ClusterStore(Protocol):
     @property
     def crashed_nodes(self) -> Sequence[NodeId]:
         """The nodes that `open` fenced, because they had not closed an unshared ledger."""
+        ...
+
+    @property
+    def former_name(self) -> str:
+        """The ledger name of the last node, if this node has opened the ledger with another one. Otherwise empty."""
         ...
 
     async def heartbeat(self, now: Instant) -> None:

@@ -136,8 +136,16 @@ class OperatorStore(Protocol):
         """Count sagas by definition name. Bucket n starts at `edges[n]` and ends before `edges[n + 1]`."""
         ...
 
-    async def list_nodes(self) -> Sequence[NodeRow]:
-        """List every node that has held the ledger, newest first."""
+    async def list_nodes(
+        self, *, active_only: bool = False, before: tuple[Instant, str] | None = None, limit: int | None = None
+    ) -> Sequence[NodeRow]:
+        """List the nodes that have held the ledger, newest first.
+
+        Args:
+            active_only: Omit the fenced nodes. The cost then does not depend on their number.
+            before: List only nodes that sort before this start time and id.
+            limit: The maximum number of nodes.
+        """
         ...
 
 

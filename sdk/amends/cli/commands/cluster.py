@@ -28,17 +28,22 @@ def list_nodes(
     """List the active nodes, newest first.
 
     A crashed node stays active until another node fences it, about one lease after its last heartbeat.
+
+    Below the list, it shows each setting that should be the same on all active nodes, but is not.
     """
-    nodes = [node for node in asyncio.run(_fetch_all(coordinator)) if show_all or not node.fenced]
+    nodes = [
+        node for node in asyncio.run(_fetch_all(coordinator, active_only=not show_all)) if show_all or not node.fenced
+    ]
     if as_json:
         typer.echo(MessageToJson(ListNodesResponse(nodes=nodes), always_print_fields_with_no_presence=True))
     else:
-        print_lines(columns(["NODE", "STATE", "STARTED", "HEARTBEAT"], [_row(node) for node in nodes]))
+        print_lines(columns(["NODE", "STATE", "STARTED", "HEARTBEAT", "LEDGER NAME"], [_row(node) for node in nodes]))
+        _print_differences([node for node in nodes if not node.fenced])
 
 
-async def _fetch_all(coordinator: str) -> list[Node]:
+async def _fetch_all(coordinator: str, *, active_only: bool) -> list[Node]:
     async with connect(coordinator) as api:
-        pages = api.pages(api.operator.ListNodes, ListNodesRequest(page_size=MAX_PAGE_SIZE))
+        pages = api.pages(api.operator.ListNodes, ListNodesRequest(page_size=MAX_PAGE_SIZE, active_only=active_only))
         return [node async for page in pages for node in page.nodes]
 
 
@@ -48,4 +53,18 @@ def _row(node: Node) -> list[Text]:
         Text("fenced", QUIET) if node.fenced else Text("active"),
         Text(instant(node.start_time)),
         Text(instant(node.heartbeat_time)) if node.HasField("heartbeat_time") else Text("-", QUIET),
+        Text(cut(node.shared_settings.get("AMENDS_LEDGER_NAME", "-"))),
     ]
+
+
+def _print_differences(nodes: list[Node]) -> None:
+    """A node of an older release records no settings, so it differs from none."""
+    rows: list[list[Text]] = []
+    for variable in sorted({variable for node in nodes for variable in node.shared_settings}):
+        values = {node.node_id: node.shared_settings[variable] for node in nodes if variable in node.shared_settings}
+        if len(set(values.values())) > 1:
+            rows += [[Text(cut(variable)), Text(cut(value)), Text(cut(node_id))] for node_id, value in values.items()]
+
+    if rows:
+        print_lines([Text(), Text("These settings differ. Give all nodes the same values.", "yellow")])
+        print_lines(columns(["SETTING", "VALUE", "NODE"], rows))

@@ -209,6 +209,22 @@ async def test_incarnations_are_listed(storage: LedgerStorage) -> None:
     await third.close()
 
 
+async def test_nodes_are_listed_in_pages_or_without_the_fenced_ones(storage: LedgerStorage) -> None:
+    for node in ("node-1", "node-2"):
+        former = await opened(storage, NodeId(node))
+        await former.close()
+    ledger = await opened(storage, NodeId("node-3"))
+
+    active = await ledger.list_nodes(active_only=True)
+    first_page = await ledger.list_nodes(limit=2)
+    second_page = await ledger.list_nodes(before=(first_page[-1].started_time, first_page[-1].node_id), limit=2)
+
+    assert [row.node_id for row in active] == ["node-3"]
+    assert [row.node_id for row in first_page] == ["node-3", "node-2"]
+    assert [row.node_id for row in second_page] == ["node-1"]
+    await ledger.close()
+
+
 @pytest.mark.parametrize(
     ("state", "response", "aborted", "accepted"),
     [

@@ -1,7 +1,8 @@
 """The ledger's frequent queries cost about the same when it holds ten times as many sagas.
 
 The tests count work, because the text of a plan changes between versions of a database. SQLite's work is the steps of
-its virtual machine. PostgreSQL's is the rows and index entries that it reads from `saga` and `amends_lock`.
+its virtual machine. PostgreSQL's is the rows and index entries that it reads from `saga`, `amends_lock`
+and `node`.
 """
 
 import asyncio
@@ -17,12 +18,13 @@ from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.factory import dialect_of, upgrade
-from amends_coordinator.ledger.sql import encode, expiry, handover, schema
+from amends_coordinator.ledger.sql import encode, expiry, handover, membership, schema
 from amends_coordinator.ledger.sql.ledger import SqlLedger
-from amends_coordinator.ledger.sql.read import listing, open_calls, queues, reads
+from amends_coordinator.ledger.sql.read import dead_letters, listing, open_calls, queues, reads
 from amends_coordinator.ledger.sql.sqlite import direct
 from amends_coordinator.ledger.sql.write import locks, tasks
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
+from amends_coordinator.ports.ledger.cluster import Application
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.queues import QueueStates
 from amends_coordinator.ports.ledger.waiting import from_column
@@ -48,7 +50,7 @@ KINDS = {
 POSTGRESQL_READS = """
     SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
     WHERE coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = oid), oid)
-        IN ('saga'::regclass, 'amends_lock'::regclass)
+        IN ('saga'::regclass, 'amends_lock'::regclass, 'node'::regclass)
 """
 
 
@@ -150,6 +152,39 @@ def test_claim(dialect, room):
             pytest.skip("PostgreSQL 12 has no incremental sort, so a claim sorts all due sagas")
     claim = partial(tasks.claim, node_id=NODE, now=NOW, limit=PAGE, held=frozenset(), room=room)
     assert_constant_cost(dialect, claim)
+
+
+def add_nodes(dialect, numbers, *, is_former=True):
+    with connected(dialect.writer_engine()) as connection:
+        dialect.begin_write(connection)
+        original = connection.execute(select(schema.node).where(schema.node.c.node_id == NODE)).mappings().one()
+        state = {"fenced": is_former, "released": is_former}
+        connection.execute(insert(schema.node), [{**original, **state, "node_id": f"n-{number}"} for number in numbers])
+        if connection.dialect.name == "postgresql":
+            connection.exec_driver_sql("ANALYZE node")
+        dialect.commit(connection)
+
+
+def test_former_nodes_add_no_work_for_a_running_one(dialect):
+    """Each start of a process leaves a row, so an old ledger has very many."""
+    application = Application(name="shop", services=frozenset())
+
+    def run_queries(connection):
+        membership.view(connection, dialect)
+        membership.take_over_stranded(connection, "n-0", application)
+        handover.release_orphans(connection)
+        handover.release_page(connection, handover.Release(["n-0"], crashed=False))
+        tasks.of_later_formats(connection)
+        tasks.claim(connection, node_id="n-0", now=NOW, limit=PAGE, held=frozenset(), room=UNLIMITED_QUOTA)
+        dead_letters.nodes(connection, active_only=True, before=None, limit=None)
+
+    add_nodes(dialect, [0], is_former=False)
+    add_nodes(dialect, range(1, FEW))
+    with_few = cost(dialect, run_queries, is_read=False)
+    add_nodes(dialect, range(FEW, MANY))
+    with_many = cost(dialect, run_queries, is_read=False)
+
+    assert 0 < with_many < with_few + FEW
 
 
 def add_waiters(dialect, numbers):

@@ -14,6 +14,7 @@ from amends_coordinator.ledger.sql.decode import check_types, describe_corruptio
 from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.instants import InstantType
+from amends_coordinator.ledger.sql.membership import IS_UNFENCED
 from amends_coordinator.ledger.sql.read import locks
 from amends_coordinator.ledger.sql.read.payloads import outline_columns
 from amends_coordinator.logger import get_logger
@@ -26,6 +27,7 @@ from amends_coordinator.ports.ledger import (
     NodeRow,
     UnreadableSagaError,
 )
+from amends_coordinator.ports.ledger.cluster import NodeSettings
 from amends_coordinator.ports.ledger.records import DRIVER_DETAILS, PARENT_ACTOR
 
 if TYPE_CHECKING:
@@ -203,13 +205,22 @@ def audit_page(
     return skipping_corrupt_times(connection, "audit entries", read)
 
 
-def nodes(connection: Connection) -> Sequence[NodeRow]:
-    return skipping_corrupt_times(connection, "nodes", lambda time_check: _nodes(connection, time_check))
-
-
-def _nodes(connection: Connection, time_check: str) -> Sequence[NodeRow]:
+def nodes(
+    connection: Connection, *, active_only: bool, before: tuple[Instant, str] | None, limit: int | None
+) -> Sequence[NodeRow]:
     table = schema.node
-    statement = select(table).order_by(table.c.started_time.desc(), table.c.node_id.desc())
+    statement = select(table).order_by(table.c.started_time.desc(), table.c.node_id.desc()).limit(limit)
+    if active_only:
+        statement = statement.where(IS_UNFENCED)
+    if before is not None:
+        started_time, node_id = before
+        position = tuple_(literal(started_time, InstantType()), literal(node_id))
+        statement = statement.where(tuple_(table.c.started_time, table.c.node_id) < position)
+    return skipping_corrupt_times(connection, "nodes", lambda time_check: _nodes(connection, statement, time_check))
+
+
+def _nodes(connection: Connection, statement: Select[Any], time_check: str) -> Sequence[NodeRow]:
+    table = schema.node
     if time_check:
         statement = statement.where(
             is_valid_time(table.c.started_time, time_check), is_valid_time(table.c.heartbeat_time, time_check)
@@ -223,6 +234,7 @@ def _nodes(connection: Connection, time_check: str) -> Sequence[NodeRow]:
             heartbeat_time=row["heartbeat_time"],
             fenced=row["fenced"],
             format=row["format"],
+            shared_settings=NodeSettings.shared_from_json(row["settings"]),
         )
         for row in rows
     ]

@@ -33,7 +33,7 @@ from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector
 from amends_coordinator.ledger.sql import schema, sizes
 from amends_coordinator.ledger.sql.decode import is_valid_time, skipping_corrupt_times
 from amends_coordinator.ledger.sql.encode import clean
-from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNOWNED, update_sagas
+from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNFENCED, IS_UNOWNED, update_sagas
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.write import locks
 from amends_coordinator.ledger.sql.write.commands import put_dead_letter, record_audit
@@ -159,7 +159,7 @@ def of_later_formats(connection: Connection) -> dict[SagaId, int]:
     """Return the format of each active saga that every unfenced node is too old to run."""
     saga = schema.saga
     node = schema.node
-    newest = select(func.max(node.c.format)).where(~node.c.fenced).scalar_subquery()
+    newest = select(func.max(node.c.format)).where(IS_UNFENCED).scalar_subquery()
     query = select(saga.c.id, saga.c.format).where(text(schema.ACTIVE), saga.c.format > newest)
     return {SagaId(saga_id): number for saga_id, number in connection.execute(query)}
 

@@ -1,0 +1,110 @@
+"""Keeps a node from changing the ledger's name, and with it the idempotency keys, while that could repeat a step.
+
+A new embedded ledger stores its name, and every node must use it. Any other ledger gets its name from a setting. Each
+node then records the name in its row, and a starting node compares its own with those records:
+
+* It must use the name of a running peer.
+* It must use the name of the last node while a saga is unfinished.
+
+`LedgerNameError` reports either case. The node then takes that name, unless its own was set explicitly.
+
+The first name is not stored for ever, because an idle ledger may be renamed. And a copy of a ledger must be free to
+take another name, or staging would send production's keys. So each record also identifies the database that it was
+written in. Where that or an older release leaves the name in doubt, a change is allowed, and the node logs a warning.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Integer, and_, exists, func, literal_column, or_, select, text, update
+
+from amends_coordinator.ledger.sql import membership
+from amends_coordinator.ledger.sql.schema import ACTIVE, UNRELEASED, compatibility, node, saga
+from amends_coordinator.ports.ledger import LedgerNameError
+from amends_coordinator.ports.ledger.cluster import NodeSettings
+
+if TYPE_CHECKING:
+    from sqlalchemy import ColumnElement, Connection, Row
+
+    from amends_coordinator.ledger.sql.dialect import SqlDialect
+
+STORED_NAME_REVISION = "0022"
+"""Nodes before this revision ignore a stored ledger name, so they would send other idempotency keys."""
+
+RECORDED_NAME_REVISION = "0025"
+"""Nodes before this revision record no name in their rows."""
+
+_UNFINISHED = (text(ACTIVE), text("attention_required"))
+"""An operator may retry the dead letter of an ended saga. Each condition has a partial index."""
+
+_LAST_SEEN = func.coalesce(node.c.heartbeat_time, node.c.started_time)
+_HAS_RECORD = node.c.settings.is_not(None)
+_FIRST_RECORD_TIME = select(func.min(node.c.started_time)).where(_HAS_RECORD).scalar_subquery()
+_LAST_RECORD_TIME = select(func.max(_LAST_SEEN)).where(_HAS_RECORD).scalar_subquery()
+_LAST_OLDER_NODE_TIME = select(func.max(_LAST_SEEN)).where(~_HAS_RECORD).scalar_subquery()
+_OLDER_NODE_HAS_TAKEN_OVER = and_(
+    _LAST_OLDER_NODE_TIME > _LAST_RECORD_TIME,
+    ~exists().where(_HAS_RECORD, text(UNRELEASED)),  # A node that has just crashed still owns its sagas.
+)
+_OLDER_NODE_MAY_HAVE_RUN = or_(saga.c.created_time < _FIRST_RECORD_TIME, saga.c.created_time <= _LAST_OLDER_NODE_TIME)
+
+
+def store_if_new(connection: Connection, name: str) -> None:
+    """Store a name if no node has used the ledger, so that no key changes."""
+    unnamed = select(compatibility.c.oldest_revision).where(compatibility.c.ledger_name.is_(None))
+    oldest = connection.scalar(unnamed)
+    if name and oldest is not None and connection.scalar(select(node.c.node_id).limit(1)) is None:
+        oldest = max(oldest, STORED_NAME_REVISION)
+        connection.execute(update(compatibility).values(ledger_name=name, oldest_revision=oldest))
+
+
+def require_stored(connection: Connection, name: str) -> bool:
+    """Return whether the ledger stores a name, and raise `LedgerNameError` if that is another one."""
+    stored = connection.scalar(select(compatibility.c.ledger_name))
+    if stored and stored != name:
+        raise LedgerNameError(stored)
+    return bool(stored)
+
+
+def last_record(connection: Connection) -> NodeSettings | None:
+    """Return the record of the last node that wrote one."""
+    # On SQLite, the start times come from the nodes' own clocks, which may have gone back.
+    order = literal_column("rowid", Integer()) if connection.dialect.name == "sqlite" else node.c.started_time
+    newest = select(node.c.settings).where(_HAS_RECORD).order_by(order.desc()).limit(1)
+    return NodeSettings.from_json(connection.scalar(newest))
+
+
+def require_unchanged(connection: Connection, dialect: SqlDialect, own: NodeSettings, last: NodeSettings) -> None:
+    """Raise `LedgerNameError` if unfinished sagas use the name of the `last` node, which is not this node's."""
+    is_copy = set(own.database).isdisjoint(last.database)
+    # A disk snapshot behind the same URL looks like the original, so a held start may name it. No saga runs then.
+    if is_copy or (own.starts_held and own.is_name_set):
+        return
+
+    # A team that went back to an older release may have renamed the ledger there, which left no record.
+    if dialect.shared and connection.scalar(select(_OLDER_NODE_HAS_TAKEN_OVER)):
+        return
+
+    # The first node after an upgrade may be the one that lost the variable. Setting it again must not be refused.
+    if not last.is_name_set and _has_unfinished(connection, _OLDER_NODE_MAY_HAVE_RUN):
+        return
+
+    if _has_unfinished(connection):
+        raise LedgerNameError(last.ledger_name, used_by="the ledger's unfinished sagas")
+
+
+def _has_unfinished(connection: Connection, *where: ColumnElement[bool]) -> bool:
+    return any(connection.scalar(select(exists().select_from(saga).where(kind, *where))) for kind in _UNFINISHED)
+
+
+def peer_with_other_name(connection: Connection, own: NodeSettings) -> membership.Rival | None:
+    """Return a node with a lease and another name. Only its next heartbeat shows that it runs on this copy."""
+
+    def conflict(row: Row[Any]) -> LedgerNameError | None:
+        other = NodeSettings.from_json(row.settings)
+        if other is None or other.ledger_name == own.ledger_name:
+            return None
+        return LedgerNameError(other.ledger_name, used_by=f"the running node {row.node_id}")
+
+    return membership.find_rival(connection, conflict)
