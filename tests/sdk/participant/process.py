@@ -1,4 +1,4 @@
-"""A participant as a process of its own: `python -m tests.sdk.participant.process COORDINATOR`."""
+"""A participant as a process of its own: `python -m tests.sdk.participant.process COORDINATOR [several]`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import grpc
 
 from amends import ParticipantServer
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
-from tests.support.participant.calls import Inventory, ReserveContext
+from tests.support.participant.calls import NO_COORDINATOR, Inventory, ReserveContext
 
 
 async def reserve(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -52,6 +52,27 @@ async def serve(coordinator: str) -> None:
     await server.serve()
 
 
+async def serve_several(coordinator: str) -> None:
+    """Also serve one participant that stops early, and an idle one. The program awaits only the idle one's end."""
+    early = ParticipantServer("early", coordinator=NO_COORDINATOR)
+    idle = ParticipantServer("idle", coordinator=NO_COORDINATOR)
+    for server in (early, idle):
+        server.add(Inventory())
+        await server.start()
+
+    inventory = asyncio.create_task(serve(coordinator))
+    serving_early = asyncio.create_task(early.serve())
+    serving_idle = asyncio.create_task(idle.serve())
+    await asyncio.to_thread(until_told)
+    await early.stop()
+    await serving_early
+    say("one has ended")
+
+    await serving_idle
+    assert inventory.done()
+
+
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, stream=sys.stdout)
-    asyncio.run(serve(sys.argv[1]))
+    main = serve_several if "several" in sys.argv else serve
+    asyncio.run(main(sys.argv[1]))

@@ -193,11 +193,11 @@ async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture
 
 
 @asynccontextmanager
-async def participant_process(coordinator: str) -> AsyncGenerator[asyncio.subprocess.Process]:
+async def participant_process(*arguments: str) -> AsyncGenerator[asyncio.subprocess.Process]:
     """A participant in a process of its own, killed at the end if it is still there."""
     async with spawn_async(
         sys.executable,
-        *("-W", "error", "-m", "tests.sdk.participant.process", coordinator),
+        *("-W", "error", "-m", "tests.sdk.participant.process", *arguments),
         cwd=CHECKOUT,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         stdin=asyncio.subprocess.PIPE,
@@ -241,6 +241,34 @@ async def test_a_signal_ends_a_process_cleanly(number: signal.Signals) -> None:
         assert errors == b""
         assert b"participant inventory stopped" in output
         assert (await registry.next_deregistered()).instance_id == instance.instance_id
+
+
+@pytest.mark.slow
+async def test_a_signal_stops_every_server_of_a_process() -> None:
+    """L1: also after one `serve()` has returned. The idle server's `serve()` waits for the other's running call."""
+    registry = Registry()
+    async with (
+        asyncio.timeout(60),
+        serving_registry(registry) as port,
+        participant_process(f"127.0.0.1:{port}", "several") as process,
+    ):
+        instance = (await registry.registered.get()).instance
+        process.stdin.write(b"go on\n")
+        await process.stdout.readuntil(b"one has ended")
+
+        async with grpc.aio.insecure_channel(instance.address) as channel:
+            call = asyncio.ensure_future(_reserve(channel))
+            await process.stdout.readuntil(b"reserving")
+            process.send_signal(signal.SIGTERM)
+            await process.stdout.readuntil(b"participant idle stopped")
+
+            process.stdin.write(b"go on\n")
+            assert (await call).reservation_id == "r-1"
+
+        output, errors = await process.communicate()
+        assert errors == b""
+        assert process.returncode == 0
+        assert b"participant inventory stopped" in output
 
 
 async def _watched(channel: grpc.aio.Channel) -> AsyncGenerator[str]:
