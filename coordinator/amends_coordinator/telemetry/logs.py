@@ -10,6 +10,7 @@ import logging
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
@@ -52,13 +53,14 @@ class LogTelemetry:
     def __init__(self, logger: FilteringBoundLogger | None = None, *, cli_address: str = "") -> None:
         self._cli_address = cli_address
         self._log: FilteringBoundLogger = get_logger("amends") if logger is None else logger
-        self._debug = self._log.is_enabled_for(logging.DEBUG)
-        self._info = self._log.is_enabled_for(logging.INFO)
+        # An application may change the level while its embedded coordinator runs.
+        self._logs_debug = partial(self._log.is_enabled_for, logging.DEBUG)
+        self._logs_info = partial(self._log.is_enabled_for, logging.INFO)
         self._quiet_until_s: dict[str, float] = {}
         self._in_outage = False
 
     def saga_started(self, saga: Saga) -> None:
-        if self._debug:
+        if self._logs_debug():
             self._log.debug(names.SAGA_STARTED, **_saga_fields(saga))
         self._report_queued_calls(saga)
 
@@ -77,7 +79,7 @@ class LogTelemetry:
 
     def saga_moved(self, saga: Saga) -> None:
         if saga.state.ended:
-            if self._info:
+            if self._logs_info():
                 self._log.info(names.SAGA_ENDED, **_saga_fields(saga), **_outcome_fields(saga))
             if saga.unproven:
                 self._report_unproven(saga)
@@ -86,7 +88,7 @@ class LogTelemetry:
                 self._log.warning(names.SIGNALS_UNTAKEN, **_saga_fields(saga), **signals)
         elif saga.state is SagaState.COMPENSATION_FAILED:
             self._log.warning(names.SAGA_NEEDS_ATTENTION, **_saga_fields(saga), **_outcome_fields(saga))
-        elif self._debug:
+        elif self._logs_debug():
             self._log.debug(names.SAGA_MOVED, **_saga_fields(saga))
 
     def _report_unproven(self, saga: Saga) -> None:
@@ -108,7 +110,7 @@ class LogTelemetry:
         elif intent.unsettled and intent.state is not IntentState.SUCCEEDED:
             self._report_distrust(saga, intent)
 
-        if self._debug:
+        if self._logs_debug():
             self._log.debug(
                 names.INTENT_MOVED,
                 **{
@@ -177,7 +179,7 @@ class LogTelemetry:
         return True
 
     def late_answer(self, saga: Saga) -> None:
-        if self._debug:
+        if self._logs_debug():
             self._log.debug(names.LATE_ANSWER, **_saga_fields(saga))
 
     def signal_ignored(self, saga: Saga, step: StepName) -> None:
@@ -188,7 +190,7 @@ class LogTelemetry:
 
     def request_refused(self, method: str, reason: str) -> None:
         """Log at debug only, because the client already has the error."""
-        if self._debug:
+        if self._logs_debug():
             self._log.debug(names.REQUEST_REFUSED, **{names.METHOD: method, names.REASON: reason})
 
     def saga_unreadable(self, saga_id: str, error: BaseException) -> None:
@@ -214,7 +216,7 @@ class LogTelemetry:
         self._log.error(names.RETENTION_FAILED, exc_info=error)
 
     def participant_announced(self, instance: InstanceRow, services: Sequence[str]) -> None:
-        if self._debug:
+        if self._logs_debug():
             self._log.debug(
                 names.PARTICIPANT_ANNOUNCED,
                 **{
@@ -225,7 +227,7 @@ class LogTelemetry:
             )
 
     def participant_left(self, participant: str, instance_id: str) -> None:
-        if self._debug:
+        if self._logs_debug():
             self._log.debug(names.PARTICIPANT_LEFT, **{names.PARTICIPANT: participant, names.INSTANCE: instance_id})
 
     def ledger_available(self) -> None:

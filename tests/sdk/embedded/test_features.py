@@ -49,6 +49,16 @@ class Job:
     name: str
 
 
+async def test_log_level_can_change_while_the_coordinator_runs(url, caplog):
+    caplog.set_level(logging.WARNING, "amends.coordinator")
+    async with amends.embedded(url, services=SERVICES) as client:
+        caplog.set_level(logging.DEBUG, "amends.coordinator")
+        await client.run(buy, Order(), saga_id="logged")
+
+    levels = {record.levelname for record in caplog.records if "saga_id='logged'" in record.getMessage()}
+    assert levels == {"DEBUG", "INFO"}
+
+
 @pytest.mark.slow
 async def test_declared_and_client_driven_sagas_run_on_an_encrypted_ledger(url, tmp_path, caplog, capfd):
     """S4: both styles commit and roll back. The log goes to standard logging only."""
