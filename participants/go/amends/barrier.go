@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -24,6 +25,7 @@ import (
 type Barrier struct {
 	pool        *pgxpool.Pool
 	participant string
+	quietUntil  atomic.Int64 // the Unix time before which a connection error is not logged again
 }
 
 // NewBarrier creates a barrier on a database that has its tables (see Tables). Rejections carry the participant
@@ -371,8 +373,12 @@ func (barrier *Barrier) transaction(ctx context.Context, work func(pgx.Tx) (*row
 		answer, err = work(tx)
 		return err
 	})
+	resetIfReadOnly(barrier.pool, err)
 	if err != nil && !begun {
-		slog.WarnContext(ctx, "the database can't be reached", "error", err)
+		if now := time.Now(); now.Unix() >= barrier.quietUntil.Load() {
+			barrier.quietUntil.Store(now.Add(time.Minute).Unix())
+			slog.WarnContext(ctx, "the database can't be reached; this is logged once a minute", "error", err)
+		}
 		return nil, &TryLater{Message: "the participant's database can't be reached"}
 	}
 	var fault *pgconn.PgError

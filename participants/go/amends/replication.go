@@ -2,6 +2,7 @@ package amends
 
 import (
 	"context"
+	"errors"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -42,6 +43,15 @@ func NewPool(ctx context.Context, config *pgxpool.Config) (*pgxpool.Pool, error)
 		return err
 	}
 	return pgxpool.NewWithConfig(ctx, config)
+}
+
+// resetIfReadOnly replaces the pool's connections if err comes from a read-only server. After a switchover, the former
+// primary may keep running, and only a new connection finds the new primary.
+func resetIfReadOnly(pool *pgxpool.Pool, err error) {
+	var fault *pgconn.PgError
+	if errors.As(err, &fault) && fault.Code == readOnlyTransaction {
+		pool.Reset()
+	}
 }
 
 // replicated runs work in a transaction, and fails if the commit's wait for a synchronous standby was cancelled.

@@ -55,6 +55,7 @@ const (
 	lockNotAvailable     = "55P03" // a lock_timeout
 	serializationFailure = "40001"
 	deadlockDetected     = "40P01"
+	readOnlyTransaction  = "25006"
 )
 
 const purgeBatchSize = 1_000
@@ -69,6 +70,7 @@ func (barrier *Barrier) Purge(ctx context.Context, olderThan time.Duration) (int
 	horizon := time.Now().Add(-olderThan)
 	// Commit the horizon first, so that a call that misses a purged row sees it.
 	if _, err := barrier.pool.Exec(ctx, forgetSQL, horizon); err != nil {
+		resetIfReadOnly(barrier.pool, err)
 		return 0, err
 	}
 	return purge(ctx, barrier.pool, horizon)

@@ -277,8 +277,7 @@ def _translate_errors() -> Generator[None]:
             raise
         raise translated from error
     except Exception as error:
-        # While connecting, asyncpg raises OS and server errors that SQLAlchemy does not wrap.
-        if not (isinstance(error, OSError) or hasattr(error, "sqlstate")):
+        if not _is_asyncpg_connect_error(error):
             raise
         raise unreachable(error) from error
 
@@ -288,10 +287,18 @@ def _translate(error: exc.DBAPIError) -> BaseException | None:
     known = translate_driver_error(driver, create_tables=_CREATE_TABLES)
     if known is not None:
         return known
-    connecting = isinstance(error, exc.OperationalError) and error.statement is None
-    if error.connection_invalidated or connecting:
+
+    cause = None if driver is None else driver.__cause__
+    may_be_connect_error = isinstance(error, exc.OperationalError) or _is_asyncpg_connect_error(cause)
+    if error.connection_invalidated or (may_be_connect_error and error.statement is None):
         return unreachable(error)
     return None
+
+
+def _is_asyncpg_connect_error(error: BaseException | None) -> bool:
+    """SQLAlchemy 2.0 does not wrap these errors, and 2.1 does not class them as `OperationalError`."""
+    found_no_primary = type(error).__name__ == "TargetServerAttributeNotMatched"  # asyncpg is optional.
+    return isinstance(error, OSError) or hasattr(error, "sqlstate") or found_no_primary
 
 
 @event.listens_for(Session, "after_commit", insert=True)

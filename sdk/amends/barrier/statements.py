@@ -11,6 +11,7 @@ from sqlalchemy import TextClause, bindparam
 from sqlalchemy.ext.compiler import compiles
 
 from amends._storage.sql import Result, convert_rows, sqlite_parameters
+from amends.barrier.failover import NEEDS_PRIMARY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, MetaData
     from sqlalchemy.sql.compiler import SQLCompiler
 
-_OPTIONS = {"preserve_rowcount": True}  # for an INSERT too
+_OPTIONS = {"preserve_rowcount": True, **NEEDS_PRIMARY}  # An INSERT needs its row count too.
 
 _COMPILED: WeakKeyDictionary[Dialect, dict[TextClause, tuple[str, list[str] | None]]] = WeakKeyDictionary()
 """Each statement in the driver's syntax, and the order of its parameters if the driver takes them by position."""

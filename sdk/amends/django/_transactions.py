@@ -9,8 +9,9 @@ from weakref import WeakKeyDictionary
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, Error, connections, router, transaction
 
+from amends._shared import django_pools
 from amends._shared.failure_points import Point, reach
-from amends._storage.barrier.errors import BarrierUseError, UndecidedError, log
+from amends._storage.barrier.errors import READ_ONLY_TRANSACTION, BarrierUseError, UndecidedError, log, sqlstate_of
 from amends._storage.barrier.replication import CancelledWaits
 from amends._storage.barrier.store import check_database
 from amends._storage.sql import Result, convert_rows, parameters_sql, sqlite_parameters
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
 
 CREATE_TABLES = 'add "amends.django" to INSTALLED_APPS and run `manage.py migrate --database={alias}`'
+
+_EXPIRED = 0.0
+"""The `close_at` of a connection whose server has become read-only."""
 
 _WAITS: WeakKeyDictionary[object, CancelledWaits] = WeakKeyDictionary()
 """By driver connection, because a pool lends one to many threads."""
@@ -47,9 +51,33 @@ def execute(connection: BaseDatabaseWrapper, sql: str, values: Mapping[str, obje
     if connection.vendor == "sqlite":
         given = sqlite_parameters(given)
     with connection.cursor() as cursor:
-        cursor.execute(sql, given or None)
+        try:
+            cursor.execute(sql, given or None)
+        except Error as error:
+            if sqlstate_of(error.__cause__) == READ_ONLY_TRANSACTION:
+                _expire(connection)
+            raise
         rows = convert_rows(cursor.fetchall()) if cursor.description else []
         return Result(rows, cursor.rowcount)
+
+
+def _expire(connection: Any) -> None:
+    """Replace the connections to a former primary, which pass Django's health checks for as long as it runs.
+
+    This one stays open until its request or our transaction ends, because the application may catch the error.
+    """
+    connection.close_at = _EXPIRED
+    if hasattr(connection.pool, "drain"):
+        connection.pool.drain()
+
+
+def _close_if_expired(connection: Any) -> None:
+    if connection.close_at != _EXPIRED or connection.connection is None:
+        return
+    if not hasattr(connection.pool, "drain"):  # Before version 3.3, psycopg's pool drops only a closed connection.
+        connection.connection.close()
+    connection.close()
+    django_pools.mark_idle(connection)
 
 
 class Transaction:
@@ -107,6 +135,7 @@ class Transaction:
         while self.connection.in_atomic_block:
             with suppress(Error):  # Django closes a connection that cannot roll back, and may fail to reopen it.
                 self._atomic.__exit__(Error, None, None)
+        _close_if_expired(self.connection)
 
     def _watch_standby(self) -> None:
         if self.connection.vendor == "postgresql":

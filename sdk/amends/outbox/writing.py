@@ -27,6 +27,7 @@ from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of, warn_on
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.store import wake_relays
 from amends.barrier import binds
+from amends.barrier.failover import NEEDS_PRIMARY
 from amends.outbox.tables import OUTBOX, RELAY
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 DATABASES = ("postgresql", "sqlite")
 
-_INSERT = OUTBOX.insert()
+_INSERT = OUTBOX.insert().execution_options(**NEEDS_PRIMARY)
 _WRITE = OUTBOX.delete()
 ROUTING = {"clause": _WRITE}
 """Selects the engine for writes to the outbox, also for a statement that names no table or does not write."""

@@ -364,11 +364,11 @@ def _by_key(metadata: grpc.aio.Metadata | None) -> dict[str, str | bytes]:
 
 @asynccontextmanager
 async def running_participant(
-    database: BarrierDatabase, *, streamed: bool = False
+    database: BarrierDatabase, *, streamed: bool = False, threads: int = 16
 ) -> AsyncGenerator[BarrierParticipant]:
     """Serve the participant inside the block."""
     handlers = Handlers()
-    server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    server = ParticipantServer("barred", coordinator=NO_COORDINATOR, stop_grace_s=0, threads=threads)
     server.add(database.servicer(handlers))
 
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:

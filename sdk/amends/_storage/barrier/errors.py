@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import time
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import cast
 
@@ -24,6 +26,7 @@ PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, doe
 SQLITE_BUSY = 5
 SQLITE_READONLY = 8
 MAX_CAUSES = 10  # A chain of causes can have a cycle.
+QUIET_S = 60.0  # between equal warnings about a connection error
 
 _MISUSES = {
     "A transaction is already begun": (
@@ -67,8 +70,9 @@ def translate_driver_error(driver: BaseException | None, *, create_tables: str) 
 
     if sqlstate == READ_ONLY_TRANSACTION or getattr(driver, "sqlite_errorcode", 0) == SQLITE_READONLY:
         return TryLater(
-            "the participant's database is read-only. Unless this is a failover, connect to the primary: a get_bind() "
-            "must return it for an UPDATE statement, and not only during a flush"
+            "the participant's database is read-only. Unless this is a failover, connect to the primary: a list of "
+            "hosts needs target_session_attrs=read-write, and a get_bind() must return the primary for an UPDATE "
+            "statement, and not only during a flush"
         )
 
     if sqlstate in CONFLICTS:
@@ -143,7 +147,21 @@ def warn_once(message: str) -> None:
     log.warning("%s. This is logged once", message)
 
 
+@dataclass(slots=True)
+class _Warning:
+    quiet_until_s: float = 0.0
+
+
+@lru_cache(maxsize=1024)
+def _warning_of(_error_text: str) -> _Warning:
+    return _Warning()
+
+
 def unreachable(error: Exception) -> TryLater:
-    """Log a connection error, and return the refusal to raise."""
-    log.warning("refused a call because the database can't be reached: %r", error)
+    """Log a connection error, and return the refusal to raise. In an outage, every attempt gets the same error."""
+    warning = _warning_of(repr(error))
+    now_s = time.monotonic()
+    if now_s >= warning.quiet_until_s:
+        warning.quiet_until_s = now_s + QUIET_S
+        log.warning("refused a call because the database can't be reached: %r. This is logged once a minute", error)
     return TryLater("the participant's database can't be reached")

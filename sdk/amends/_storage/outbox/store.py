@@ -52,9 +52,17 @@ class RelayStore:
         self._now_s = _POSTGRESQL_NOW_S if on_postgresql else _SQLITE_NOW_S
 
     def can_deliver(self, holder: str) -> bool:
-        """Return whether events are waiting and the lease is available. Read-only, because relays poll it."""
-        if not self._execute("SELECT 1 FROM amends_outbox LIMIT 1", {}).rows:
+        """Return whether events may be waiting and the lease is available. Read-only, because relays poll it.
+
+        A former primary shows no new event, so there the outbox never counts as empty. The attempt to take the lease
+        then fails, which replaces the connection.
+        """
+        may_have_events = "SELECT 1 WHERE EXISTS (SELECT 1 FROM amends_outbox)"
+        if self._on_postgresql:
+            may_have_events += " OR current_setting('transaction_read_only') = 'on'"
+        if not self._execute(may_have_events, {}).rows:
             return False
+
         taken = f"SELECT 1 FROM amends_outbox_relay WHERE holder <> %(holder)s AND expire_s >= {self._now_s}"
         return not self._execute(taken, {"holder": holder}).rows
 

@@ -6,14 +6,18 @@ import asyncio
 import sqlite3
 from collections.abc import Generator
 from contextlib import closing, contextmanager
+from types import SimpleNamespace
 from typing import NoReturn
+from uuid import uuid4
 
 import grpc
 import pytest
 from sqlalchemy import Connection, Engine, event, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from amends import Rejected
+from amends._storage.barrier import errors
 from tests.support.barrier.participant import (
     BarrierDatabase,
     BarrierParticipant,
@@ -141,6 +145,25 @@ async def test_disconnect_before_commit_is_unknown(participant: BarrierParticipa
     assert participant.database.effects() == ["s-1"]
 
 
+@pytest.mark.sqlalchemy
+async def test_step_can_catch_the_error_of_its_read_only_savepoint(participant: BarrierParticipant) -> None:
+    """A former primary answers with the same SQLSTATE, but this connection must stay open."""
+    if not participant.database.on_postgres:
+        pytest.skip("SQLite has no read-only savepoints")
+
+    def body(session: Session) -> pb.DoResponse:
+        savepoint = session.begin_nested()
+        session.execute(text("SET TRANSACTION READ ONLY"))
+        with pytest.raises(DBAPIError, match="read-only"):
+            write_effect(session)
+        savepoint.rollback()
+        return write_effect(session)
+
+    participant.handlers.do = body
+    assert (await participant.do(STEP)).code is OK
+    assert participant.database.effects() == ["s-1"]
+
+
 class NotReadyError(Exception):
     """Imitates asyncpg's "starting up" error, which SQLAlchemy does not wrap."""
 
@@ -166,6 +189,28 @@ async def test_unwrapped_connect_error_is_not_executed(database: BarrierDatabase
         answers = [await call(STEP) for call in (participant.do, participant.undo, participant.find)]
     assert {answer.code for answer in answers} == {grpc.StatusCode.UNAVAILABLE}
     assert {answer.trailers.get("amends-executed") for answer in answers} == {"no"}
+
+
+@pytest.mark.sqlalchemy
+async def test_connection_limit_is_logged_once_a_minute(database: BarrierDatabase, caplog, monkeypatch) -> None:
+    if not database.on_postgres:
+        pytest.skip("SQLite has no connection limit")
+
+    role = f"limited_{uuid4().hex}"
+    with database.outside.begin() as connection:
+        connection.exec_driver_sql(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 0")
+    url = database.engine.url.set(username=role).render_as_string()
+    clock = SimpleNamespace(monotonic=lambda: 1_000.0)
+    monkeypatch.setattr(errors, "time", clock)
+
+    async with database_at(url, plain=database.plain) as limited, running_participant(limited) as participant:
+        answers = [await participant.do(Step(saga_id=f"s-{number}")) for number in range(3)]
+        assert {answer.trailers["amends-executed"] for answer in answers} == {"no"}
+        assert caplog.text.count("too many connections") == 1
+
+        clock.monotonic = lambda: 1_060.0
+        await participant.do(STEP)
+        assert caplog.text.count("too many connections") == 2
 
 
 @pytest.mark.parametrize("call", ["do", "undo", "find"])
