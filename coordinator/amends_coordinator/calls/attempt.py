@@ -20,6 +20,7 @@ from amends._shared import headers
 from amends._shared.batching import StreamEndedError
 from amends.v1.payload_marks_pb2 import RecoveredResponse
 from amends_coordinator.calls.channels import FRAMING_BYTES
+from amends_coordinator.calls.watching import read_report
 from amends_coordinator.core.model.answer import CONFLICT, WIRING_CODES, AttemptResult, classify
 from amends_coordinator.core.model.barrier import NO_TERMS, BarrierTerms
 from amends_coordinator.core.model.states import Direction, Outcome, StepKind
@@ -359,6 +360,8 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
     full_limit = ""
     if outcome is Outcome.NOT_SENT:
         full_limit = clean_text(str(trailers.get(headers.FULL, "")))
+    raw_report = trailers.get(headers.PROGRESS)
+    report = read_report(raw_report) if isinstance(raw_report, bytes) else None
 
     return AttemptResult(
         outcome=outcome,
@@ -372,6 +375,7 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         retry_delay_us=_retry_delay_us(details),
         full_limit=full_limit,
         full_rate=_rate(trailers.get(headers.RATE, "0")),
+        progress=None if report is None else report.progress,
     )
 
 

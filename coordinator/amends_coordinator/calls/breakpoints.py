@@ -2,7 +2,8 @@
 
 Three clocks would otherwise end the pause:
 
-* A call's timeout. Each call gets `BREAKPOINT_PAUSE_S` more. The core keeps waiting for a call that is overdue.
+* A call's timeout, and a long step's heartbeat. Each gets `BREAKPOINT_PAUSE_S` more. The core keeps waiting for a call
+  that is overdue.
 * The worker's limit for a function that asks for no step. A header on the launch lifts it.
 * The coordinator's idle timeout of a run. A breakpoint on the worker's event loop stops the heartbeats, so the timeout
   restarts while a participant keeps its connection but answers no ping. A killed worker loses its connection, and its
@@ -35,6 +36,8 @@ PING_INTERVAL_S = 1.0
 
 class PausableParticipants(GrpcParticipants):
     """The participants port, for participants that may stop at a breakpoint."""
+
+    _breakpoint_s = float(BREAKPOINT_PAUSE_S)
 
     async def call(self, request: CallRequest) -> AttemptResult:
         """See `ports.participants.Participants.call`."""

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from amends_coordinator.core import guards
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.states import IntentState
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Intent, Saga
 
 MAX_ASSUMPTIONS = 50
@@ -34,6 +36,10 @@ class Assumption(Enum):
     OWN_RESOURCE_REMOVED = (
         "amends assumed that the compensation removed this saga's own resource, and that no delayed request created it"
         " again. Check that the resource is gone, and that it did not exist before the saga."
+    )
+    HANDLER_STOPPED = (
+        "An attempt of a long step ended without saying that its handler had stopped. amends assumed that it did no"
+        " work after the rollback. Check in the service that no effect remains, and that none has appeared since."
     )
     APPLIED_ONCE = (
         "A call was retried after an unknown outcome, and its service may ignore idempotency keys. amends assumed that"
@@ -92,8 +98,12 @@ def with_assumption(saga: Saga, assumption: Assumption, step: str = "") -> Saga:
     return replace(saga, unproven=True, links=links)
 
 
-def assumption_of_undo(action: Intent) -> Assumption:
+def assumption_of_undo(step: StepPlan, action: Intent, *, is_compensated: bool = True) -> Assumption:
     """Return what a rollback assumes about an action that is still unsettled."""
+    if guards.may_still_run(step, action):
+        return Assumption.HANDLER_STOPPED
+    if not is_compensated:
+        return Assumption.NO_LATE_ACTION
     if action.state is IntentState.SUCCEEDED:
         return Assumption.OWN_RESOURCE_REMOVED
     return Assumption.UNKNOWN_ACTION_UNDONE

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.client import AddedStep, ClientPlan, ClientSession
     from amends_coordinator.core.model.events import EventContext
+    from amends_coordinator.core.model.reports import Progress
     from amends_coordinator.core.model.saga import IntentKey
 
 
@@ -62,6 +63,9 @@ INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIM
 
 _NOT_RUNNING = frozenset({IntentState.QUEUED, IntentState.DROPPED})
 """The states of an early signal, and of a wait that its function has cancelled."""
+
+_RESUMABLE = frozenset({PENDING, IntentState.PARKED})
+"""The states in which a long step keeps its checkpoint. An operator's retry resumes from it too."""
 
 _ATTEMPTS_KEPT = FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT
 
@@ -91,6 +95,7 @@ class IntentChanges(TypedDict, total=False):
     outcome_number: int
     earlier_step_count: int
     event_id: str
+    progress: Progress | None
 
 
 class SagaChanges(TypedDict, total=False):
@@ -188,6 +193,8 @@ class Draft(SagaView):
         changes["state"] = move_intent(intent.state, move)
         changes["next_attempt_time"] = None
         changes["waits_for"] = ""
+        if intent.progress is not None and changes["state"] not in _RESUMABLE:
+            changes["progress"] = None
         return self.put(intent, **changes)
 
     def announce(self, intent: Intent, deadline_time: Instant) -> None:

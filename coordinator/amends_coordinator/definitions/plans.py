@@ -292,7 +292,13 @@ def _call_plan(
         is_repeat=partial(is_repeat, method.input_type),
         with_default_marks=partial(with_default_marks, method.input_type),
         barrier_annotated=annotation is not None and annotation.guarantee == annotations_pb2.GUARANTEE_BARRIER,
+        heartbeat_us=annotation.heartbeat.ToMicroseconds() if annotation and _may_be_long(call, step) else 0,
     )
+
+
+def _may_be_long(call: pb.Call, step: pb.Step) -> bool:
+    """A poll and a lookup only read, so nobody waits for them to stop."""
+    return call == step.compensation or (call == step.action and not step.HasField("poll"))
 
 
 def _names(codes: Iterable[annotations_pb2.StatusCode.ValueType]) -> frozenset[str]:

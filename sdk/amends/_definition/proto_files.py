@@ -127,6 +127,12 @@ def method_messages(name: str) -> tuple[type[Message], type[Message]]:
     return message_factory.GetMessageClass(method.input_type), message_factory.GetMessageClass(method.output_type)
 
 
+def heartbeat_s(method: MethodDescriptor | str) -> float:
+    """Return the heartbeat in a method's annotation, or 0. An unknown "package.Service/Method" raises `KeyError`."""
+    options = (_method_named(method) if isinstance(method, str) else method).GetOptions()
+    return float(options.Extensions[annotations_pb2.step].heartbeat.ToMicroseconds() / 1e6)
+
+
 def method_aliases(name: str) -> list[str]:
     """Return the other names of "package.Service/Method". A method that this process does not know has none."""
     try:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from amends._definition.functions import COMPENSATE, LOOKUP, FunctionStep, descriptors_of
 from amends._definition.options import Guarantee
 from amends._definition.proto_files import new_file
+from amends._shared.long_steps import LONGEST_TIMEOUT
 from amends.v1 import annotations_pb2, code_changes_pb2
 
 if TYPE_CHECKING:
@@ -47,6 +48,9 @@ def _add_methods(
     if timeout := step.declared.get("timeout"):
         options.timeout.FromTimedelta(timeout)
     action_options = copy(options)
+    if heartbeat := step.declared.get("heartbeat"):
+        action_options.heartbeat.FromTimedelta(heartbeat)
+        action_options.timeout.FromTimedelta(timeout or LONGEST_TIMEOUT)
 
     messages = descriptors_of(step.request, step.response, NoneType)
     request, response, empty = (f".{message.full_name}" for message in messages)

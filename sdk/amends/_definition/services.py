@@ -33,7 +33,7 @@ from amends._definition.saga_functions import SagaFunction, requires_options
 from amends._definition.service_files import service_file
 from amends._definition.signals import Signal, declared_signals, reply_class
 from amends._definition.signatures import signature_of
-from amends._definition.step_declarations import StepDeclaration
+from amends._definition.step_declarations import StepDeclaration, check_timeout
 from amends._definition.step_signatures import is_method_step
 from amends._inference import database_writes
 from amends._shared import engine_events
@@ -147,6 +147,7 @@ class Service(BaseService):
         self.is_served = False
         self.aliases = checked_aliases(name, aliases, _SERVICE_NAME, example="travel.Hotels")
         self.steps: tuple[FunctionStep[Any, Any], ...] = ()
+        self._timeout = timeout
         self._limits = declared_limits(name, concurrency, rate)
         self._step_names: dict[str, str] = {}  # by each of their gRPC methods
         self._derived: dict[str, DerivedService] = {}  # by the service's name and by each alias
@@ -193,7 +194,11 @@ class Service(BaseService):
                 connection or a 502, except in a transaction or a read-only step. Turn a client library's own retries
                 off, because a retry may be refused for the work that its first try did.
             sealed: Those exceptions also prove that no earlier attempt with this key has taken effect, or ever will.
-            timeout: The deadline of one attempt of the action, its compensation or its lookup. Default: the service's.
+            timeout: The deadline of one attempt of the action, its compensation or its lookup. It is at most an hour.
+                Default: the service's, but an hour for an action with a `heartbeat`.
+            heartbeat: Makes this a long step, whose action calls `current_step().report()` at least this often. A
+                rollback or a shutdown then stops it at a report, a retry resumes from its checkpoint, and an attempt
+                that is silent for so long is retried. It is at least 100 ms.
             retry: The action's retry policy. It does not apply to `Saga.poll`, or where the step must succeed, such
                 as a retriable step, a compensation or a lookup. A call may override it, and likewise
                 `timeout`, `read_only` and `compensation`. Of these four, a JSON definition inherits only `timeout`.
@@ -375,6 +380,9 @@ class Service(BaseService):
         *,
         is_transaction: bool,
     ) -> FunctionStep[Any, Any]:
+        if self._timeout and not (declared.get("timeout") or declared.get("heartbeat")) and is_user_step(function):
+            check_timeout(self.name, self._timeout)
+
         step_class: Any = MethodStep if is_method_step(function) else FunctionStep
         step: FunctionStep[Any, Any] = step_class(
             self, function, self._reserve, aliases, is_transaction=is_transaction, **declared

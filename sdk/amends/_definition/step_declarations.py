@@ -8,6 +8,7 @@ from typing import Any, Literal, TypedDict
 
 from amends._definition.options import Retry, check_duration, check_type
 from amends._definition.step_names import snake_case
+from amends._shared.long_steps import LONGEST_TIMEOUT, SHORTEST_HEARTBEAT
 from amends.errors import AmendsError, DefinitionError
 
 LOST_REPLY_ERRORS = (TimeoutError, ConnectionResetError)
@@ -21,6 +22,7 @@ class StepDeclaration(TypedDict, total=False):
     rejects: type[Exception] | Collection[type[Exception]]  # A mapping is a collection of its keys.
     sealed: bool
     timeout: timedelta | None
+    heartbeat: timedelta | None
     retry: Retry | None
     read_only: bool
     compensation: Literal[False] | None
@@ -30,7 +32,8 @@ def check_declaration(step: str, options: Mapping[str, Any]) -> None:
     """Raise `DefinitionError` for an invalid option. `rejection_reasons` checks `rejects`."""
     if unknown := options.keys() - StepDeclaration.__annotations__:
         raise DefinitionError(f"step {step} takes no {min(unknown)}=")
-    check_duration(f"step {step}: timeout", options.get("timeout"))
+    check_timeout(f"step {step}", options.get("timeout"))
+    _check_heartbeat(step, options.get("heartbeat"), options.get("timeout") or LONGEST_TIMEOUT)
     for name, expected in (("retry", Retry), ("read_only", bool), ("sealed", bool)):
         check_type(f"step {step}: {name}", options.get(name), expected)
 
@@ -38,6 +41,24 @@ def check_declaration(step: str, options: Mapping[str, Any]) -> None:
         raise DefinitionError(f"step {step}: compensation= takes only False. Declare one with @{step}.compensate")
     if options.get("sealed") and not options.get("rejects"):
         raise DefinitionError(f"step {step}: sealed=True needs rejects=. A Rejected that you raise has its own sealed=")
+
+
+def check_timeout(where: str, timeout: timedelta | None) -> None:
+    """Raise `DefinitionError` for an attempt's timeout that the coordinator would refuse."""
+    check_duration(f"{where}: timeout", timeout)
+    if timeout is not None and timeout > LONGEST_TIMEOUT:
+        raise DefinitionError(
+            f"{where}: the timeout of one attempt is at most an hour, got {timeout}. For longer work, declare "
+            "heartbeat= and report checkpoints, so that each attempt resumes where the last one ended"
+        )
+
+
+def _check_heartbeat(step: str, heartbeat: timedelta | None, timeout: timedelta) -> None:
+    check_duration(f"step {step}: heartbeat", heartbeat)
+    if heartbeat is not None and not SHORTEST_HEARTBEAT <= heartbeat < timeout:
+        raise DefinitionError(
+            f"step {step}: heartbeat must be at least 100 ms, and shorter than the timeout ({timeout}), got {heartbeat}"
+        )
 
 
 def rejection_reasons(step: str, rejects: Any) -> dict[type, str]:

@@ -1,4 +1,4 @@
-"""Converts between the JSON that people write for a Python class and the ProtoJSON of its derived message.
+"""Converts the JSON that people write for a Python class to the ProtoJSON of its derived message.
 
 ProtoJSON reads `null` and `[]` as an omitted field, and has no unions, tuples or nested collections. Here the first two
 become marks, and the others are put into the messages that hold them.
@@ -10,17 +10,16 @@ import json
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
+from amends._definition.payloads.public_json import inner_messages
 from amends._operator.json_input import InvalidFieldError, WrittenFloat, check_json, check_value
 from amends._shared.payloads.json import escaped
-from amends._shared.payloads.marks import add_marks, marks_of
+from amends._shared.payloads.marks import add_marks
 from amends._shared.payloads.reading import has_value
 from amends._shared.payloads.rules import (
     BOX,
     BOX_KEY,
     TUPLE,
     UNION,
-    Absence,
-    absence,
     field_rule,
     is_repeated,
     parsed,
@@ -31,8 +30,6 @@ from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
@@ -89,57 +86,11 @@ def mark_nulls(value: Json, message: Json) -> None:
         if not has_value(message, field):
             marked = marks.null_fields if item is None else marks.empty_fields
             marked.append(field.number)
-        for holder, place, inner in _inner_messages(value, key, message, field):
+        for holder, place, inner in inner_messages(value, key, message, field):
             mark_nulls(holder[place], inner)
 
     if form != UNION:
         add_marks(message, marks)
-
-
-def natural_json(value: Json, message: Json) -> Json:
-    """Return the JSON that `proto_json` reads as this message, given the message's ProtoJSON."""
-    form = payload_form(message.DESCRIPTOR)
-    marks = marks_of(message)
-    if not form:
-        return value
-
-    for field in message.DESCRIPTOR.fields:
-        for holder, place, inner in _inner_messages(value, field.json_name, message, field):
-            holder[place] = natural_json(holder[place], inner)
-        if form != UNION and not has_value(message, field):
-            _add_absent(value, field, marks)
-
-    if form == BOX:
-        return value.get(BOX_KEY)
-    if form == TUPLE:
-        return [value.get(field.json_name) for field in message.DESCRIPTOR.fields]
-    return value
-
-
-def _add_absent(value: Json, field: FieldDescriptor, marks: PayloadMarks | None) -> None:
-    """Show None or an empty collection, unless leaving the field out means the same."""
-    rule = field_rule(field) or PayloadField()
-    why = absence(field, rule, marks)
-    if why is Absence.NULL and rule.default_kind != PayloadField.DEFAULT_NULL:
-        value[field.json_name] = None
-    elif why is Absence.EMPTY and rule.default_kind != PayloadField.DEFAULT_EMPTY:
-        value[field.json_name] = [] if value_field(field) is field else {}
-
-
-def _inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor) -> Iterator[tuple[Json, Json, Json]]:
-    """Yield each message of a Python class in a field, after the container and the key or index of its JSON."""
-    if not (payload_form(value_field(field).message_type) and has_value(message, field)):
-        return
-    stored = getattr(message, field.name)
-    if not is_repeated(field):
-        yield value, key, stored
-    elif value_field(field) is field:
-        yield from ((value[key], index, inner) for index, inner in enumerate(stored))
-    else:
-        key_type: Json = next(iter(stored)).__class__
-        for text in list(value[key]):
-            map_key = (text == "true") if key_type is bool else key_type(text)
-            yield value[key], text, stored[map_key]
 
 
 def _field(value: Json, field: FieldDescriptor, path: str) -> Json:

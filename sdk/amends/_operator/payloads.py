@@ -24,7 +24,8 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.transport import Transport
-from amends._operator.class_json import mark_nulls, natural_json, proto_json
+from amends._definition.payloads.public_json import natural_json
+from amends._operator.class_json import mark_nulls, proto_json
 from amends._operator.errors import CommandError
 from amends._operator.functions import Details
 from amends._operator.json_input import fill_message, load_json, parse_json

@@ -144,6 +144,10 @@ class _StepScope:
                 state.writes = writes
         self.writes = writes
 
+    def has_checkpoint(self) -> bool:
+        reports = self._step.state.reports
+        return reports is not None and reports.checkpoint is not None
+
     def obstacle_to_writes(self) -> str | None:
         """Say why a barrier would lose track of a write, if it would."""
         state = self._step.state
@@ -184,6 +188,9 @@ class _EffectScope:
         self.key_uuid = effect.key_uuid
         with _lock:
             self.writes = _writes_of_effects.setdefault(effect, Writes(watch_of(effect)))
+
+    def has_checkpoint(self) -> bool:
+        return False
 
     def obstacle_to_writes(self) -> str | None:
         return None
@@ -243,7 +250,8 @@ class _Call:
             content = repr([method, self._url, *payload])
             # The hash lets `Writes.add` tell a retry from a different request with the same idempotency key.
             self._write = Write(self._what, self._key, hash(content))
-            self._scope.writes.add(self._write)
+            lacks_name = self._key is not None and name is None and self._scope.has_checkpoint()
+            self._scope.writes.add(self._write, lacks_name=lacks_name)
 
     async def run(self) -> httpx.Response:
         refusal: NotDone | None = None

@@ -73,25 +73,40 @@ class Writes:
             # There is no record if the block itself imported `amends.http`. A new one reports that it missed writes.
             self._database = watch.database_writes or DatabaseWrites()
         self.unsent: tuple[BaseException, NotDone] | None = None
+        self._misuse: HttpOutcomeUnknownError | None = None
         self._lock = threading.Lock()
         self._writes: list[Write] = []
         self._latest_by_key: dict[str | None, Write] = {}
 
-    def add(self, write: Write) -> None:
+    def add(self, write: Write, *, lacks_name: bool = False) -> None:
         """Record a write before it is sent. It may share a key only with a failed copy of itself.
 
         Keys are not numbered automatically. A retry that skips or reorders a write would give the next one another
-        write's key.
+        write's key. `lacks_name` says that an earlier attempt may have used the key, because the step has a checkpoint.
         """
         with self._lock:
+            if lacks_name:
+                raise self._refuse(write, "this step has a checkpoint, and earlier work may have", forbids_retry=True)
+
             earlier = self._latest_by_key.get(write.key) if write.key else None
-            if earlier and (earlier.content != write.content or earlier.state in {State.RUNNING, State.SUCCEEDED}):
-                raise HttpOutcomeUnknownError(
-                    f"{write.what} was not sent, because an earlier write of this step has its idempotency key: give "
-                    "each write its own name=, or pass read_only=True if it changes nothing"
-                )
+            is_used = earlier is not None and earlier.state in {State.RUNNING, State.SUCCEEDED}
+            if earlier and (is_used or earlier.content != write.content):
+                # A retry that skipped the first write would send the second under its key, and the API would drop it.
+                is_same_api = earlier.what.partition(" ")[2] == write.what.partition(" ")[2]
+                raise self._refuse(write, "an earlier write of this step has", forbids_retry=is_used and is_same_api)
+
             self._latest_by_key[write.key] = write
             self._writes.append(write)
+
+    def _refuse(self, write: Write, who_has: str, *, forbids_retry: bool) -> HttpOutcomeUnknownError:
+        error = HttpOutcomeUnknownError(
+            f"{write.what} was not sent, because {who_has} its idempotency key: give each write its own name=, or "
+            "pass read_only=True if it changes nothing"
+        )
+        error.forbids_retry = forbids_retry
+        if forbids_retry:
+            self._misuse = error
+        return error
 
     def request_began(self, *, in_effect: bool) -> None:
         """Tell the record of database writes who sends a request."""
@@ -123,6 +138,10 @@ class Writes:
     def first_sent(self) -> str | None:
         """See `RemoteWrites`."""
         return next((write.what for write in self._writes if write.state is not State.NOT_DONE), None)
+
+    def first_open(self) -> str | None:
+        """See `RemoteWrites`."""
+        return next((write.what for write in self._writes if write.state in {State.RUNNING, State.UNKNOWN}), None)
 
     def doubt(self, refusal: NotDone) -> HttpOutcomeUnknownError | None:
         """Return the error that replaces a refusal, if any write may have had an effect."""
@@ -166,6 +185,8 @@ class Writes:
 
         Database writes are judged here and not in `send`, because the refusal may roll their transaction back.
         """
+        if self._misuse is not None and isinstance(error, Exception | TryLater):
+            return self._misuse  # The handler has wrapped it, and that error would be retried.
         if error is None:
             running = next((write for write in self._writes if write.state is State.RUNNING), None)
             if running is not None:
@@ -199,7 +220,7 @@ class Writes:
             return False
         if database is not None and database.may_commit and not self._in_barrier():
             return False
-        return all(write.state in {State.SUCCEEDED, State.NOT_DONE} for write in self._writes)
+        return self.first_open() is None
 
 
 def _unknown(refusal: NotDone, why: str) -> HttpOutcomeUnknownError:

@@ -16,6 +16,7 @@ from amends.participant.errors import (
     NotInStep,
     NotStartedError,
     Rejected,
+    StepStopped,
     TryLater,
     WiringFault,
 )
@@ -39,6 +40,7 @@ __all__ = [
     "StepContext",
     "StepInterceptor",
     "StepKind",
+    "StepStopped",
     "SyncAnnouncer",
     "SyncRequireCaller",
     "SyncStepInterceptor",

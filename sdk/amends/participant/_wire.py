@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
 from amends._shared import headers
+from amends._shared.long_steps import STOPPED
 from amends._shared.metadata import fit_metadata
 from amends.participant.errors import Contention, OutcomeUnknownError, Rejected, TryLater
 
@@ -111,6 +112,12 @@ def full(limit: str, delay_s: float, rate: float | None, *, participant: str) ->
     return status(grpc.StatusCode.RESOURCE_EXHAUSTED, text, trailers, info if delay_s else None)
 
 
+def stopped() -> Refusal:
+    """Report an unknown outcome whose handler has stopped on request. No step can declare this code a rejection."""
+    info = error_details_pb2.ErrorInfo(domain="amends", reason=STOPPED)
+    return status(grpc.StatusCode.CANCELLED, "the step was told to stop, and has stopped", (), info)
+
+
 def aborted(text: str) -> Refusal:
     """Report an unknown outcome: this call changed nothing, but another call with its key may have."""
     return status(grpc.StatusCode.ABORTED, text)
@@ -134,14 +141,19 @@ def masked(source: str, error: BaseException, *, participant: str = "", origin: 
     return status(grpc.StatusCode.UNKNOWN, f"{source} raised {type(error).__name__}{origin}{SEE_LOG}")
 
 
+def fits(text: str, trailers: Iterable[Pair]) -> bool:
+    """Whether a message and its trailers are within the limit."""
+    return _size(text, trailers) <= TRAILERS_LIMIT_BYTES
+
+
 def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
     """Shrink a handler's own message and trailers if they exceed the limit, keeping what the coordinator reads."""
     pairs = list(trailers)
     dropped = list[Pair]()
-    if _size(text, pairs) > TRAILERS_LIMIT_BYTES:
+    if not fits(text, pairs):
         text = _cut_message(text)
         pairs = [(key, _cut_details(value, text) if key == headers.STATUS_DETAILS else value) for key, value in pairs]
-    while _size(text, pairs) > TRAILERS_LIMIT_BYTES:
+    while not fits(text, pairs):
         dropped.append(max(pairs, key=_drop_order))
         pairs.remove(dropped[-1])
     if dropped:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -33,6 +35,8 @@ from amends._shared.headers import (
     STEP_TIME,
 )
 from amends._shared.step_warnings import step_variable
+from amends.errors import DefinitionError
+from amends.participant._reports import Reports
 from amends.participant._wire import cut_utf8
 from amends.participant.errors import REFUSAL_CODES, NotInStep
 
@@ -50,6 +54,7 @@ StepName = NewType("StepName", str)
 IdempotencyKey = NewType("IdempotencyKey", str)
 """`{saga_id}/{step}/{direction}`: the same for every attempt of one step and direction (S2)."""
 
+T = TypeVar("T")
 Member = TypeVar("Member", bound=StrEnum)
 
 # Released programs import every header name from here.
@@ -59,6 +64,8 @@ REPLAY = headers.REPLAY
 REQUIRED_HEADERS = (SAGA_ID, KEY, KEY_UUID, LEDGER, STEP, KIND, DIRECTION, ATTEMPT)
 _required_values: Callable[[Mapping[str, Any]], tuple[str, ...]] = itemgetter(*REQUIRED_HEADERS)
 ABORT_REASON_LIMIT_BYTES = 512
+REPORT_INTERVAL_S = 0.5
+"""`report_while` reports at least this often, so that it notices a request to stop."""
 MAX_DEADLINE_S = 7 * 24 * 3600.0
 """A longer deadline means none: gRPC's sync server reports a missing deadline as billions of years."""
 
@@ -128,6 +135,9 @@ class RemoteWrites(Protocol):
     def first_sent(self) -> str | None:
         """Name the first request that may have had an effect, if any."""
 
+    def first_open(self) -> str | None:
+        """Name the first request that may still take effect, if any."""
+
 
 class CallState:
     """The mutable state of a call."""
@@ -152,6 +162,8 @@ class CallState:
     needs_row: Callable[[], bool] | None = None  # whether a remote write without a barrier row could be forgotten
     marks_attached: bool = False
     thread_id: int | None = None  # of a sync handler
+    thread_context: Any = None  # its servicer context, whose call can end before the handler does
+    reports: Reports | None = None  # a step without a heartbeat gets them at its first report
     writes: RemoteWrites | None = None
     counts_database_writes: bool = False  # an action whose service has promised nothing about them
     database_writes: DatabaseWrites | None = None  # of such an action, if `amends.http` was imported before it began
@@ -194,7 +206,7 @@ FIELDS = (
 """The fields used by `==` and `repr`. Other metadata, including baggage, may be secret."""
 
 
-_key_id: Callable[[tuple[str, str]], Hashable] = hash if sys.hash_info.width >= 64 else tuple
+key_id: Callable[[tuple[str, str]], Hashable] = hash if sys.hash_info.width >= 64 else tuple
 """Reduces (ledger, key) to a per-process salted 64-bit hash. With narrower hashes, collisions are too likely."""
 
 
@@ -249,9 +261,9 @@ class StepContext:
         step_time = said.get(STEP_TIME)
         self._step_time = datetime.fromisoformat(step_time) if step_time and isinstance(step_time, str) else None
 
-        self.ledger_key = _key_id((ledger, key))
+        self.ledger_key = key_id((ledger, key))
         action_key = ACTION_KEY in said and _header(said, ACTION_KEY)
-        self.ledger_key_of_action = _key_id((ledger, action_key)) if action_key else None
+        self.ledger_key_of_action = key_id((ledger, action_key)) if action_key else None
 
     @property
     def attempt(self) -> int:
@@ -389,6 +401,74 @@ class StepContext:
         """Return the seconds until the deadline (at least 0), or None. Pass it on to downstream calls."""
         remaining_s = self.remaining()
         return None if remaining_s is not None and remaining_s > MAX_DEADLINE_S else remaining_s
+
+    def report(self, progress: object = None, *, checkpoint: object = None) -> None:
+        """Say that a long step is still working, and raise `StepStopped` if it must not go on.
+
+            for number in range(step.last_checkpoint(int) or 0, CHUNKS):
+                copy(number)
+                step.report(f"chunk {number}", checkpoint=number + 1)
+
+        It does no I/O, so call it as often as you like, from any thread or task. The step must stop when its saga rolls
+        back, when its call is cut off or times out, and when its worker or its coordinator shuts down.
+
+        In a step without `heartbeat=`, it takes no arguments, and raises once the call is cancelled or has timed out.
+
+        Args:
+            progress: What the API, the CLI and the console show: a text, a number, or an instance of a payload class.
+                It has at most 1,024 bytes as JSON, and no sensitive field. None keeps the previous value.
+            checkpoint: What `last_checkpoint` returns in the next attempt, of the same types. It has at most 768 bytes,
+                and is never shown. None keeps the previous value. After a checkpoint, `Rejected` and `TryLater` no
+                longer mean that the step did nothing, so a rollback compensates it.
+
+        Raises:
+            StepStopped: The handler must end now.
+            DefinitionError: A value is invalid, the step has no heartbeat, or a transaction reports a checkpoint.
+        """
+        state = self.state
+        reports = state.reports or Reports(self.step, time.monotonic)
+        state.reports = reports
+
+        has_values = progress is not None or checkpoint is not None
+        if has_values and state.served is not None and not reports.heartbeat_s:
+            raise DefinitionError(
+                f"the {self.direction} of step {self.step} has no heartbeat=, so its report would be lost: declare "
+                "one, or call report() without arguments"
+            )
+        if checkpoint is not None and state.in_barrier_transaction:
+            raise DefinitionError(
+                f"step {self.step} reports a checkpoint in a transaction, which keeps none of its work if it stops"
+            )
+
+        is_cancelled = state.thread_context is not None and not state.thread_context.is_active()
+        has_call_ended = state.answered or is_cancelled or self.time_remaining() == 0
+        reports.report(progress, checkpoint, has_call_ended=has_call_ended)
+
+    async def report_while(self, work: Awaitable[T]) -> T:
+        """Await one long call, such as `process.wait()`, and report meanwhile.
+
+        If the step must stop, this cancels the call, waits for it to end, and raises `StepStopped`. Only `timeout=`
+        notices if the call hangs. A thread cannot be cancelled, so let it call `report` itself instead.
+        """
+        heartbeat_s = self.state.reports.heartbeat_s if self.state.reports else 0.0
+        interval_s = min(heartbeat_s / 4, REPORT_INTERVAL_S) or REPORT_INTERVAL_S
+
+        task = asyncio.ensure_future(work)
+        try:
+            while not task.done():
+                self.report()
+                await asyncio.wait([task], timeout=interval_s)
+            return task.result()
+        finally:
+            if task.cancel():
+                await asyncio.wait([task])
+
+    def last_checkpoint(self, kind: type[T]) -> T | None:
+        """Return the latest known checkpoint as a `kind`, or None if there is none or it has another type.
+
+        After a crash it may be older than the last one that was reported. The work after it must be safe to repeat.
+        """
+        return None if self.state.reports is None else self.state.reports.read_checkpoint(kind)
 
     def abort_saga(self, reason: str) -> None:
         """Ask the coordinator to roll the saga back even though this call succeeds. Return normally afterwards.

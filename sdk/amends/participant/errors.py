@@ -171,6 +171,14 @@ class OutcomeUnknownError(AmendsError):
     has_conflict: bool = False
 
 
+class StepStopped(BaseException):
+    """Raised by `StepContext.report` in a handler that must stop. Clean up in `finally`, and let it propagate.
+
+    Like `asyncio.CancelledError`, it does not derive from `Exception`. If the handler catches it and returns, that
+    result is discarded.
+    """
+
+
 class NotInStep(AmendsError):
     """There is no current step, or its handler has returned. The message says what to do instead."""
 

@@ -26,31 +26,31 @@ from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1b\x61mends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\x95\x03\n\x0bStepOptions\x12\x14\n\x0c\x63ompensation\x18\x01 \x01(\t\x12\x0e\n\x06lookup\x18\x02 \x01(\t\x12*\n\x07timeout\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\tguarantee\x18\x04 \x01(\x0e\x32\x14.amends.v1.Guarantee\x12\x33\n\x14\x61\x64\x64\x65\x64_rejected_codes\x18\x05 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x16removed_rejected_codes\x18\x06 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x31\n\x12\x61lready_done_codes\x18\x07 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x15nothing_to_undo_codes\x18\x08 \x01(\x0b\x32\x16.amends.v1.StatusCodes\x12\x35\n\x12idempotency_window\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\"3\n\x0bStatusCodes\x12$\n\x05\x63odes\x18\x01 \x03(\x0e\x32\x15.amends.v1.StatusCode\"\x80\x05\n\x0cPayloadField\x12\x10\n\x08nullable\x18\x01 \x01(\x08\x12\x35\n\x0c\x64\x65\x66\x61ult_kind\x18\x02 \x01(\x0e\x32\x1f.amends.v1.PayloadField.Default\x12\x15\n\rdefault_value\x18\x03 \x01(\x0c\x12&\n\x05value\x18\x04 \x01(\x0b\x32\x17.amends.v1.PayloadValue\x12$\n\x03key\x18\x05 \x01(\x0b\x32\x17.amends.v1.PayloadValue\x12\x0e\n\x06unique\x18\x06 \x01(\x08\x12\x16\n\x0emin_item_count\x18\x07 \x01(\x05\x12\x1b\n\x0emax_item_count\x18\x08 \x01(\x05H\x00\x88\x01\x01\x12\x34\n\tvalidator\x18\t \x01(\x0e\x32!.amends.v1.PayloadField.Validator\x12\x19\n\x11validates_default\x18\n \x01(\x08\x12\x13\n\x0bneeds_marks\x18\x0b \x01(\x08\x12\x16\n\x0evalidator_type\x18\x0c \x01(\t\x12\x0f\n\x07\x61liases\x18\r \x03(\t\"\x85\x01\n\x07\x44\x65\x66\x61ult\x12\x17\n\x13\x44\x45\x46\x41ULT_UNSPECIFIED\x10\x00\x12\x10\n\x0c\x44\x45\x46\x41ULT_NULL\x10\x01\x12\x11\n\rDEFAULT_EMPTY\x10\x02\x12\x11\n\rDEFAULT_VALUE\x10\x03\x12\x13\n\x0f\x44\x45\x46\x41ULT_PRIVATE\x10\x04\x12\x14\n\x10\x44\x45\x46\x41ULT_COMPUTED\x10\x05\"S\n\tValidator\x12\x19\n\x15VALIDATOR_UNSPECIFIED\x10\x00\x12\x14\n\x10VALIDATOR_CHECKS\x10\x01\x12\x15\n\x11VALIDATOR_CHANGES\x10\x02\x42\x11\n\x0f_max_item_count\"\x9e\x02\n\x0cPayloadValue\x12.\n\x06\x66ormat\x18\x01 \x01(\x0e\x32\x1e.amends.v1.PayloadValue.Format\x12\x0f\n\x07\x63hoices\x18\x02 \x03(\t\x12\x15\n\rfalse_choices\x18\x03 \x03(\t\x12\x13\n\x0b\x63onstraints\x18\x04 \x01(\t\x12\x15\n\rchoice_values\x18\x05 \x03(\t\"\x89\x01\n\x06\x46ormat\x12\x16\n\x12\x46ORMAT_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x46ORMAT_DECIMAL\x10\x01\x12\x0f\n\x0b\x46ORMAT_UUID\x10\x02\x12\x0f\n\x0b\x46ORMAT_DATE\x10\x03\x12\x0f\n\x0b\x46ORMAT_TIME\x10\x04\x12\x0f\n\x0b\x46ORMAT_ENUM\x10\x05\x12\x0f\n\x0b\x46ORMAT_JSON\x10\x06*\xfd\x01\n\nStatusCode\x12\x1b\n\x17STATUS_CODE_UNSPECIFIED\x10\x00\x12 \n\x1cSTATUS_CODE_INVALID_ARGUMENT\x10\x03\x12\x19\n\x15STATUS_CODE_NOT_FOUND\x10\x05\x12\x1e\n\x1aSTATUS_CODE_ALREADY_EXISTS\x10\x06\x12#\n\x1fSTATUS_CODE_FAILED_PRECONDITION\x10\t\x12\x17\n\x13STATUS_CODE_ABORTED\x10\n\x12\x1c\n\x18STATUS_CODE_OUT_OF_RANGE\x10\x0b\x12\x19\n\x15STATUS_CODE_DATA_LOSS\x10\x0f*d\n\tGuarantee\x12\x19\n\x15GUARANTEE_UNSPECIFIED\x10\x00\x12\x12\n\x0eGUARANTEE_NONE\x10\x01\x12\x11\n\rGUARANTEE_KEY\x10\x02\x12\x15\n\x11GUARANTEE_BARRIER\x10\x03*\xa5\x01\n\x0bPayloadForm\x12\x1c\n\x18PAYLOAD_FORM_UNSPECIFIED\x10\x00\x12\x1a\n\x16PAYLOAD_FORM_DATACLASS\x10\x01\x12\x16\n\x12PAYLOAD_FORM_MODEL\x10\x02\x12\x14\n\x10PAYLOAD_FORM_BOX\x10\x03\x12\x16\n\x12PAYLOAD_FORM_TUPLE\x10\x04\x12\x16\n\x12PAYLOAD_FORM_UNION\x10\x05:I\n\x04step\x12\x1e.google.protobuf.MethodOptions\x18\xc9\x8a\x03 \x01(\x0b\x32\x16.amends.v1.StepOptions\x88\x01\x01:R\n\x0cpayload_form\x12\x1f.google.protobuf.MessageOptions\x18\xc9\x8a\x03 \x01(\x0e\x32\x16.amends.v1.PayloadForm\x88\x01\x01:R\n\rpayload_field\x12\x1d.google.protobuf.FieldOptions\x18\xc9\x8a\x03 \x01(\x0b\x32\x17.amends.v1.PayloadField\x88\x01\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1b\x61mends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xc3\x03\n\x0bStepOptions\x12\x14\n\x0c\x63ompensation\x18\x01 \x01(\t\x12\x0e\n\x06lookup\x18\x02 \x01(\t\x12*\n\x07timeout\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\'\n\tguarantee\x18\x04 \x01(\x0e\x32\x14.amends.v1.Guarantee\x12\x33\n\x14\x61\x64\x64\x65\x64_rejected_codes\x18\x05 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x16removed_rejected_codes\x18\x06 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x31\n\x12\x61lready_done_codes\x18\x07 \x03(\x0e\x32\x15.amends.v1.StatusCode\x12\x35\n\x15nothing_to_undo_codes\x18\x08 \x01(\x0b\x32\x16.amends.v1.StatusCodes\x12\x35\n\x12idempotency_window\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12,\n\theartbeat\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\"3\n\x0bStatusCodes\x12$\n\x05\x63odes\x18\x01 \x03(\x0e\x32\x15.amends.v1.StatusCode\"\x80\x05\n\x0cPayloadField\x12\x10\n\x08nullable\x18\x01 \x01(\x08\x12\x35\n\x0c\x64\x65\x66\x61ult_kind\x18\x02 \x01(\x0e\x32\x1f.amends.v1.PayloadField.Default\x12\x15\n\rdefault_value\x18\x03 \x01(\x0c\x12&\n\x05value\x18\x04 \x01(\x0b\x32\x17.amends.v1.PayloadValue\x12$\n\x03key\x18\x05 \x01(\x0b\x32\x17.amends.v1.PayloadValue\x12\x0e\n\x06unique\x18\x06 \x01(\x08\x12\x16\n\x0emin_item_count\x18\x07 \x01(\x05\x12\x1b\n\x0emax_item_count\x18\x08 \x01(\x05H\x00\x88\x01\x01\x12\x34\n\tvalidator\x18\t \x01(\x0e\x32!.amends.v1.PayloadField.Validator\x12\x19\n\x11validates_default\x18\n \x01(\x08\x12\x13\n\x0bneeds_marks\x18\x0b \x01(\x08\x12\x16\n\x0evalidator_type\x18\x0c \x01(\t\x12\x0f\n\x07\x61liases\x18\r \x03(\t\"\x85\x01\n\x07\x44\x65\x66\x61ult\x12\x17\n\x13\x44\x45\x46\x41ULT_UNSPECIFIED\x10\x00\x12\x10\n\x0c\x44\x45\x46\x41ULT_NULL\x10\x01\x12\x11\n\rDEFAULT_EMPTY\x10\x02\x12\x11\n\rDEFAULT_VALUE\x10\x03\x12\x13\n\x0f\x44\x45\x46\x41ULT_PRIVATE\x10\x04\x12\x14\n\x10\x44\x45\x46\x41ULT_COMPUTED\x10\x05\"S\n\tValidator\x12\x19\n\x15VALIDATOR_UNSPECIFIED\x10\x00\x12\x14\n\x10VALIDATOR_CHECKS\x10\x01\x12\x15\n\x11VALIDATOR_CHANGES\x10\x02\x42\x11\n\x0f_max_item_count\"\x9e\x02\n\x0cPayloadValue\x12.\n\x06\x66ormat\x18\x01 \x01(\x0e\x32\x1e.amends.v1.PayloadValue.Format\x12\x0f\n\x07\x63hoices\x18\x02 \x03(\t\x12\x15\n\rfalse_choices\x18\x03 \x03(\t\x12\x13\n\x0b\x63onstraints\x18\x04 \x01(\t\x12\x15\n\rchoice_values\x18\x05 \x03(\t\"\x89\x01\n\x06\x46ormat\x12\x16\n\x12\x46ORMAT_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x46ORMAT_DECIMAL\x10\x01\x12\x0f\n\x0b\x46ORMAT_UUID\x10\x02\x12\x0f\n\x0b\x46ORMAT_DATE\x10\x03\x12\x0f\n\x0b\x46ORMAT_TIME\x10\x04\x12\x0f\n\x0b\x46ORMAT_ENUM\x10\x05\x12\x0f\n\x0b\x46ORMAT_JSON\x10\x06*\xfd\x01\n\nStatusCode\x12\x1b\n\x17STATUS_CODE_UNSPECIFIED\x10\x00\x12 \n\x1cSTATUS_CODE_INVALID_ARGUMENT\x10\x03\x12\x19\n\x15STATUS_CODE_NOT_FOUND\x10\x05\x12\x1e\n\x1aSTATUS_CODE_ALREADY_EXISTS\x10\x06\x12#\n\x1fSTATUS_CODE_FAILED_PRECONDITION\x10\t\x12\x17\n\x13STATUS_CODE_ABORTED\x10\n\x12\x1c\n\x18STATUS_CODE_OUT_OF_RANGE\x10\x0b\x12\x19\n\x15STATUS_CODE_DATA_LOSS\x10\x0f*d\n\tGuarantee\x12\x19\n\x15GUARANTEE_UNSPECIFIED\x10\x00\x12\x12\n\x0eGUARANTEE_NONE\x10\x01\x12\x11\n\rGUARANTEE_KEY\x10\x02\x12\x15\n\x11GUARANTEE_BARRIER\x10\x03*\xa5\x01\n\x0bPayloadForm\x12\x1c\n\x18PAYLOAD_FORM_UNSPECIFIED\x10\x00\x12\x1a\n\x16PAYLOAD_FORM_DATACLASS\x10\x01\x12\x16\n\x12PAYLOAD_FORM_MODEL\x10\x02\x12\x14\n\x10PAYLOAD_FORM_BOX\x10\x03\x12\x16\n\x12PAYLOAD_FORM_TUPLE\x10\x04\x12\x16\n\x12PAYLOAD_FORM_UNION\x10\x05:I\n\x04step\x12\x1e.google.protobuf.MethodOptions\x18\xc9\x8a\x03 \x01(\x0b\x32\x16.amends.v1.StepOptions\x88\x01\x01:R\n\x0cpayload_form\x12\x1f.google.protobuf.MessageOptions\x18\xc9\x8a\x03 \x01(\x0e\x32\x16.amends.v1.PayloadForm\x88\x01\x01:R\n\rpayload_field\x12\x1d.google.protobuf.FieldOptions\x18\xc9\x8a\x03 \x01(\x0b\x32\x17.amends.v1.PayloadField\x88\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'amends.v1.annotations_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_STATUSCODE']._serialized_start=1502
-  _globals['_STATUSCODE']._serialized_end=1755
-  _globals['_GUARANTEE']._serialized_start=1757
-  _globals['_GUARANTEE']._serialized_end=1857
-  _globals['_PAYLOADFORM']._serialized_start=1860
-  _globals['_PAYLOADFORM']._serialized_end=2025
+  _globals['_STATUSCODE']._serialized_start=1548
+  _globals['_STATUSCODE']._serialized_end=1801
+  _globals['_GUARANTEE']._serialized_start=1803
+  _globals['_GUARANTEE']._serialized_end=1903
+  _globals['_PAYLOADFORM']._serialized_start=1906
+  _globals['_PAYLOADFORM']._serialized_end=2071
   _globals['_STEPOPTIONS']._serialized_start=109
-  _globals['_STEPOPTIONS']._serialized_end=514
-  _globals['_STATUSCODES']._serialized_start=516
-  _globals['_STATUSCODES']._serialized_end=567
-  _globals['_PAYLOADFIELD']._serialized_start=570
-  _globals['_PAYLOADFIELD']._serialized_end=1210
-  _globals['_PAYLOADFIELD_DEFAULT']._serialized_start=973
-  _globals['_PAYLOADFIELD_DEFAULT']._serialized_end=1106
-  _globals['_PAYLOADFIELD_VALIDATOR']._serialized_start=1108
-  _globals['_PAYLOADFIELD_VALIDATOR']._serialized_end=1191
-  _globals['_PAYLOADVALUE']._serialized_start=1213
-  _globals['_PAYLOADVALUE']._serialized_end=1499
-  _globals['_PAYLOADVALUE_FORMAT']._serialized_start=1362
-  _globals['_PAYLOADVALUE_FORMAT']._serialized_end=1499
+  _globals['_STEPOPTIONS']._serialized_end=560
+  _globals['_STATUSCODES']._serialized_start=562
+  _globals['_STATUSCODES']._serialized_end=613
+  _globals['_PAYLOADFIELD']._serialized_start=616
+  _globals['_PAYLOADFIELD']._serialized_end=1256
+  _globals['_PAYLOADFIELD_DEFAULT']._serialized_start=1019
+  _globals['_PAYLOADFIELD_DEFAULT']._serialized_end=1152
+  _globals['_PAYLOADFIELD_VALIDATOR']._serialized_start=1154
+  _globals['_PAYLOADFIELD_VALIDATOR']._serialized_end=1237
+  _globals['_PAYLOADVALUE']._serialized_start=1259
+  _globals['_PAYLOADVALUE']._serialized_end=1545
+  _globals['_PAYLOADVALUE_FORMAT']._serialized_start=1408
+  _globals['_PAYLOADVALUE_FORMAT']._serialized_end=1545
 # @@protoc_insertion_point(module_scope)

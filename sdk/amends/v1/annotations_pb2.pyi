@@ -152,6 +152,7 @@ class StepOptions(_message.Message):
     ALREADY_DONE_CODES_FIELD_NUMBER: _builtins.int
     NOTHING_TO_UNDO_CODES_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_WINDOW_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_FIELD_NUMBER: _builtins.int
     compensation: _builtins.str
     """The method that undoes this one: a method of the same service ("Void") or a full name
     ("shop.payments.v1.PaymentsService/Void"). Optional.
@@ -164,7 +165,7 @@ class StepOptions(_message.Message):
     """How the method handles duplicate calls. Unset: `GUARANTEE_KEY`."""
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
-        """Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s."""
+        """Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s, or 1 h with a `heartbeat`."""
 
     @_builtins.property
     def added_rejected_codes(self) -> _containers.RepeatedScalarFieldContainer[Global___StatusCode.ValueType]:
@@ -194,6 +195,13 @@ class StepOptions(_message.Message):
         From 1 ms to 3,650 days. Unset: unlimited.
         """
 
+    @_builtins.property
+    def heartbeat(self) -> _duration_pb2.Duration:
+        """Makes the method a long step: the longest time between two reports of its handler, which only the Python SDK can
+        make. An attempt that is silent for so long is retried. It does not apply to a poll or a lookup. From 100 ms to
+        1 h. Unset: the handler makes no reports.
+        """
+
     def __init__(
         self,
         *,
@@ -206,10 +214,11 @@ class StepOptions(_message.Message):
         already_done_codes: _abc.Iterable[Global___StatusCode.ValueType] | None = ...,
         nothing_to_undo_codes: Global___StatusCodes | None = ...,
         idempotency_window: _duration_pb2.Duration | None = ...,
+        heartbeat: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "compensation", b"compensation", "guarantee", b"guarantee", "idempotency_window", b"idempotency_window", "lookup", b"lookup", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "compensation", b"compensation", "guarantee", b"guarantee", "heartbeat", b"heartbeat", "idempotency_window", b"idempotency_window", "lookup", b"lookup", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,7 +171,7 @@ def test_keys_are_tracked_with_any_hash_width(
     known_as: Callable[[tuple[str, str]], Hashable], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """32-bit hashes can collide."""
-    monkeypatch.setattr(context, "_key_id", known_as)
+    monkeypatch.setattr(context, "key_id", known_as)
     memory = KeyMemory()
     first = step("order-1")
     assert isinstance(first.ledger_key, int if known_as is hash else tuple)

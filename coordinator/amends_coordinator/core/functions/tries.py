@@ -38,7 +38,7 @@ def settle(draft: Draft, step: StepPlan) -> None:
         compensate_alone(draft, step)
     elif guards.is_undone(compensation):
         if guards.rests_on_assumption(step, action):
-            draft.assume(assumption_of_undo(action), step.name)
+            draft.assume(assumption_of_undo(step, action), step.name)
         draft.move(action, IntentMove.REJECT)
 
 
@@ -46,7 +46,7 @@ def compensate_alone(draft: Draft, step: StepPlan) -> None:
     """Make a compensation due. A command may get here, and commands announce no calls."""
     action = action_of(draft, step)
     if action.state is IntentState.SUCCEEDED and guards.rests_on_assumption(step, action):
-        draft.assume(assumption_of_undo(action), step.name)
+        draft.assume(assumption_of_undo(step, action), step.name)
     schedule_retry(draft, new_intent(draft, step, Direction.COMPENSATION), 0)
 
 

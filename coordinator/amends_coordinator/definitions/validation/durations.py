@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from amends._shared.long_steps import LONGEST_TIMEOUT, SHORTEST_HEARTBEAT
 from amends._shared.retries import LONG_DEFAULTS_US, MINIMUM_ATTEMPTS, SHORT_DEFAULTS_US, total_delay_us
 from amends.v1 import saga_definition_pb2 as pb
 
 if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
 
+    from amends.v1 import annotations_pb2
     from amends_coordinator.definitions.errors import ViolationList
 
 MILLISECOND_US = 1_000
@@ -87,6 +89,16 @@ def fill_call_timeout(call: pb.Call, annotated: Duration | None, path: str, viol
         call.timeout.CopyFrom(annotated)
     rule = DurationRule(path=f"{path}.timeout", default_us=CALL_TIMEOUT_US, longest_us=HOUR_US)
     rule.fill(call.timeout, violations, given=call.HasField("timeout"))
+
+
+def fill_long_step(annotated: annotations_pb2.StepOptions, path: str, violations: ViolationList) -> None:
+    """Validate the heartbeat in a method's annotation, and give the annotation the default timeout of a long step."""
+    heartbeat = annotated.heartbeat
+    heartbeat_s = heartbeat.seconds + heartbeat.nanos / 1e9
+    if not SHORTEST_HEARTBEAT.total_seconds() <= heartbeat_s <= LONGEST_TIMEOUT.total_seconds():
+        violations.add(f"{path}.method", "the heartbeat in its annotation is out of range; choose from 100 ms to 1 h")
+    if not annotated.HasField("timeout"):
+        annotated.timeout.FromTimedelta(LONGEST_TIMEOUT)
 
 
 def fill_idempotency_window(call: pb.Call, annotated: Duration | None, path: str, violations: ViolationList) -> None:

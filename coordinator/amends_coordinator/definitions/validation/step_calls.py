@@ -20,6 +20,7 @@ from amends_coordinator.definitions.validation.durations import (
     DurationRule,
     fill_call_timeout,
     fill_idempotency_window,
+    fill_long_step,
     readable,
 )
 
@@ -150,6 +151,8 @@ class CallResolver:
         if call.by_key and not path.endswith(".compensation"):
             self._violations.add(f"{path}.by_key", "only allowed on a compensation")
         annotated = options if options is not None else annotations_pb2.StepOptions()
+        if annotated.HasField("heartbeat"):
+            fill_long_step(annotated, path, self._violations)
         fill_call_timeout(call, annotated.timeout if annotated.HasField("timeout") else None, path, self._violations)
         call.guarantee = call.guarantee or step.guarantee or annotated.guarantee or annotations_pb2.GUARANTEE_KEY
         if call.guarantee != step.guarantee:  # The step's guarantee is already checked.

@@ -133,6 +133,7 @@ class Membership:
             beat = member.node_id, member.heartbeat_time
             watched_s = min(self._round_s, normal_round_s, MAX_ROUND_LEASES * member.lease_s)
             self._silence_s[beat] = earlier_silence_s[beat] + watched_s if beat in earlier_silence_s else 0.0
+            context.uptime.lease_left_us[member.node_id] = max(0, int((member.lease_s - self._silence_s[beat]) * 1e6))
             if self._silence_s[beat] >= member.lease_s:
                 with suppress(LedgerUnavailableError):  # the suspect's row may be locked; the next round tries again
                     if await context.ledger.fence(member):

@@ -1,9 +1,9 @@
 """Runs one saga: decides its events in order, and carries out each decision's instructions once it is durable.
 
-Every event enters one queue: the end of a call, the timer, a command, a free slot or a client's request. Every task of
-the saga runs the same loop, `_work`: empty the queue, make the next call, and repeat. Only one task empties the queue
-at a time, so decisions never overlap. A sequential saga thus needs one task. A second one starts only for a parallel
-call, a delivery to another saga, or an event that arrives during a call.
+Every event enters one queue: the end of a call, a report, the timer, a command, a free slot or a client's request.
+Every task of the saga runs the same loop, `_work`: empty the queue, make the next call, and repeat. Only one task
+empties the queue at a time, so decisions never overlap. A sequential saga thus needs one task. A second one starts only
+for a parallel call, a delivery to another saga, or an event that arrives during a call.
 
 `Admission` gets each call a slot at its participant (see `call_queues`). `Submissions` serves a client's requests,
 and lets the saga *linger* for the next.
@@ -22,7 +22,7 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.children import waits_for_children
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import LAUNCH
-from amends_coordinator.core.model.events import Delivered, Event, Woken
+from amends_coordinator.core.model.events import Delivered, Event, Reported, Woken
 from amends_coordinator.core.model.instructions import Call, CancelCall, Deliver, IgnoreLateAnswer, WakeAt
 from amends_coordinator.engine.execution.active_calls import ActiveCall, ActiveCalls
 from amends_coordinator.engine.execution.saga_tasks import SagaTasks
@@ -98,6 +98,7 @@ class Executor:
             try:
                 self._apply_instructions(instructions)
                 self._admission.on_ready = self._on_call_ready
+                self._calls.on_report = self._on_report
                 if len(self._admission.waiters) > len(self._calls.due):  # a wait may have ended during the insert
                     self._events.append(Woken(self._context.event_context()))
                 if first is not None:
@@ -114,6 +115,7 @@ class Executor:
     def drain(self) -> None:
         """Return from `run` as soon as no call is in flight, because the node is stopping."""
         self._admission.draining = True
+        self._calls.stop_long_steps(self.stored.saga)
         self.exit_if_idle()
 
     def request_reload(self) -> None:
@@ -141,6 +143,9 @@ class Executor:
         has_queued_wake = self._events and isinstance(self._events[-1], Woken)
         if self._tasks.is_active and not has_queued_wake:
             self._enqueue(Woken(self._context.event_context()), "takes its turn")
+
+    def _on_report(self, event: Reported) -> None:
+        self._enqueue(event, "records a report")
 
     def _wake(self) -> None:
         self._enqueue(Woken(self._context.event_context()), "wakes")
@@ -208,6 +213,7 @@ class Executor:
             self._timer.time = None
             if decision.saga.state is not before.state:
                 self._submissions.stop_lingering()
+                self._calls.stop_long_steps(decision.saga)
             elif before.plan.is_function:
                 self._submissions.follow_run(decision.saga)
         self._apply_instructions(decision.instructions)
@@ -275,6 +281,7 @@ class Executor:
 
     def _shut_down(self) -> None:
         self._admission.close()
+        self._calls.on_report = None
         self._has_exited = True
         self._submissions.stop_lingering()
         for event in self._events:

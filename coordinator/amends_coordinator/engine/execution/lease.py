@@ -8,6 +8,7 @@ only the heartbeat, so on a shared ledger no other write counts.
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -28,6 +29,11 @@ class Lease:
     def holds(self) -> bool:
         """Whether calls may be made."""
         return self._clock.elapsed_s() - self._began_s < self._ttl_s
+
+    @property
+    def exclusive_s(self) -> float:
+        """For how long no other node can take this one's sagas over. On SQLite, none can while this process lives."""
+        return self._began_s + self._ttl_s - self._clock.elapsed_s() if self._shared else math.inf
 
     def renew(self, began_s: float, *, heartbeat: bool = False) -> None:
         """Record a successful write that began at this `Clock.elapsed_s` time."""

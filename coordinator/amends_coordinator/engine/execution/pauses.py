@@ -36,21 +36,22 @@ class PauseDetector:
         if self._needs_timer:
             self._needs_timer = False
             asyncio.get_running_loop().call_later(SAMPLE_INTERVAL_S, self._tick)
-        return self._sample(now)
+        return self.sample(now)
 
     def exit(self, token: int, now: Instant) -> bool:
         """Unregister a call and return whether the process was paused during it."""
         self._call_count -= 1
-        return self._sample(now) != token  # after a pause the call may end before the timer fires
+        return self.sample(now) != token  # after a pause the call may end before the timer fires
 
-    def _sample(self, now: Instant) -> int:
+    def sample(self, now: Instant) -> int:
+        """Return the number of pauses so far. Only a registered call may ask."""
         if now - self._sample_time > self._pause_us:
             self._pause_count += 1
         self._sample_time = now
         return self._pause_count
 
     def _tick(self) -> None:
-        self._sample(self._clock.now())
+        self.sample(self._clock.now())
         if self._call_count:
             asyncio.get_running_loop().call_later(SAMPLE_INTERVAL_S, self._tick)
         else:

@@ -29,6 +29,8 @@ class UptimeTracker:
         self._members: Set[NodeId] = frozenset()
         self._left_times: dict[NodeId, Instant] = {}
         self.current = Uptime(now, now)
+        self.lease_left_us: dict[NodeId, int] = {}
+        """What was left of each peer's lease when this node last saw that peer."""
 
     def join(self, now: Instant) -> None:
         """Record that this node has joined, and that its clock is set."""

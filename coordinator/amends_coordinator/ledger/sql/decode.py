@@ -29,6 +29,7 @@ from amends_coordinator.core.model.ids import (
 )
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.core.model.reports import Progress
 from amends_coordinator.core.model.saga import (
     Attempt,
     DeadLetter,
@@ -218,6 +219,7 @@ def _intent(row: RowMapping) -> Intent:
         earlier_step_count=earlier_step_count,
         event_id=event_id,
         timeout_us=timeout_us,
+        progress=msgspec.json.decode(row["progress"], type=Progress) if row["progress"] else None,
         created_time=row["created_time"],
         updated_time=row["updated_time"],
     )

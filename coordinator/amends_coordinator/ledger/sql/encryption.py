@@ -30,7 +30,7 @@ ENCRYPTED_COLUMNS = {
     # A plain hash would reveal a guessable input.
     "saga": ("input", "output", "input_hash", "failure_message", "failure_metadata", "call_metadata"),
     "saga_step": ("request", "compensation_request", "lookup_request"),
-    "intent": ("request", "response", "last_error", "error_metadata"),
+    "intent": ("request", "response", "last_error", "error_metadata", "progress"),
     "dead_letter": ("report", "last_error"),
 }
 

@@ -13,6 +13,7 @@ import grpc
 from google.protobuf.message import Message
 
 from amends._shared import headers
+from amends._shared.long_steps import WATCH_PATH
 from amends._shared.tracing import ExceptionDetails
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
@@ -57,6 +58,8 @@ class ServedCalls(grpc.GenericRpcHandler):
         path = handler_call_details.method
         method = self._methods.get(path)
         if method is None:
+            if path == WATCH_PATH:
+                return self._calls.long_steps.handler()
             service = next((service for service in self._services if path.startswith(f"/{service.name}/")), None)
             if service is None:
                 return None
@@ -128,6 +131,8 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
         """Return the handler for one call."""
         handler = await continuation(handler_call_details)
         path = handler_call_details.method
+        if path == WATCH_PATH:
+            return self._calls.long_steps.handler()
         if handler is None or path.startswith(GRPC_PREFIX):
             return handler
         if handler.unary_unary is not None:

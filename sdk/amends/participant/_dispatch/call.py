@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.options import Limit
-from amends._definition.proto_files import method_messages
+from amends._definition.proto_files import heartbeat_s, method_messages
 from amends._shared import headers
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
@@ -39,6 +39,7 @@ class ServedMethod:
     response: type[Message]
     limits: tuple[Limit, ...] = ()
     ignore_database_writes: bool = False
+    heartbeat_s: float = 0.0
 
 
 def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedMethod:
@@ -55,10 +56,12 @@ def served_method(path: str, behaviour: Callable[[Any, Any], object]) -> ServedM
         response=response,
         limits=attached.get("amends_limits", ()),
         ignore_database_writes=getattr(servicer_or_function, "ignore_database_writes", False) is True,
+        heartbeat_s=attached["amends_heartbeat_s"] if "amends_heartbeat_s" in attached else _heartbeat_s(name),
     )
 
 
 _messages = lru_cache(maxsize=1024)(method_messages)
+_heartbeat_s = lru_cache(maxsize=1024)(heartbeat_s)
 
 
 class ReceivedRequest:

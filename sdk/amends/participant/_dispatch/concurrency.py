@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
 from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, TypeVar
@@ -49,9 +49,7 @@ class CallsInFlight:
                 return
             waiting = self._waiting
             self._waiting = []
-        for idle in waiting:
-            if idle.set_running_or_notify_cancel():
-                idle.set_result(None)
+        _wake(waiting)
 
     async def wait_idle(self, timeout_s: float) -> bool:
         """Wait until no call is running. Return False on timeout.
@@ -146,13 +144,28 @@ class KeyMemory:
         with self._lock:
             self._running[step.ledger_key] = None
 
+    def is_running(self, key: Hashable) -> bool:
+        """Whether a call holds this `StepContext.ledger_key`."""
+        return key in self._running
+
+    def release(self, step: StepContext) -> None:
+        """Free the key of a call that is still running. That call gets a key of its own, which `end` releases."""
+        with self._lock:
+            key = step.ledger_key
+            if key not in self._running:
+                return
+            step.ledger_key = object()
+            self._running[step.ledger_key] = self._running.pop(key)
+            waiters = self._waiting.pop(key, ())
+        _wake(waiters)
+
     def end(self, step: StepContext) -> None:
         """Release the step's key.
 
         A guarded call is not remembered: the database knows which request owns the key, and it may not be this one.
         """
-        key = step.ledger_key
         with self._lock:
+            key = step.ledger_key
             fingerprint = self._running.pop(key)
             if step.state.guard is None:
                 self._ended[key] = fingerprint
@@ -162,10 +175,14 @@ class KeyMemory:
             else:
                 self._ended.pop(key, None)  # An earlier attempt may have ended before it opened its guard.
             waiters = self._waiting.pop(key, ()) if self._waiting else ()
+        if waiters:
+            _wake(waiters)
 
-        for waiter in waiters:
-            if waiter.set_running_or_notify_cancel():
-                waiter.set_result(None)
+
+def _wake(waiters: Iterable[Future[None]]) -> None:
+    for waiter in waiters:
+        if waiter.set_running_or_notify_cancel():
+            waiter.set_result(None)
 
 
 async def wait_on_loop(other: Future[None], step: StepContext) -> None:

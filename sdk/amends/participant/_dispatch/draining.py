@@ -44,8 +44,13 @@ class DrainingStepCalls(StepCalls):
         return await super().answer(call)
 
     async def drain(self, deadline_s: float) -> None:
-        """Turn new steps away. Return once they have stopped arriving, or at `deadline_s` on the loop's clock."""
+        """Turn new steps away, and tell the long ones to stop.
+
+        Return once steps have stopped arriving, or at `deadline_s` on the loop's clock.
+        """
         self._is_draining = True
+        self.long_steps.stop_all()
+
         now = asyncio.get_running_loop().time
         quiet_s = min(QUIET_S, self._step_count * QUIET_PER_STEP_S)
         while (left_s := min(self._last_step_s + quiet_s, deadline_s) - now()) > 0:  # noqa: ASYNC110 - the end moves

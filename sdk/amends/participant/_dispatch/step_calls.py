@@ -11,6 +11,7 @@
    * It raises `TryLater`: `UNAVAILABLE` with `amends-executed: no`.
    * It raises `WiringFault`: that exception's code.
    * It aborts or sets a code on its context: that status.
+   * It raises `StepStopped`, or has swallowed it: `CANCELLED`, with `ErrorInfo` (see `_reports`).
    * It raises anything else: logged, and sent as `UNKNOWN` without the message (see `exception_reports`).
    * It returns a wrong value: logged, and sent as `INTERNAL`.
    * The call is cancelled: nothing is sent.
@@ -25,6 +26,7 @@ import inspect
 import logging
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import replace
 from functools import cached_property, partial
@@ -54,6 +56,7 @@ from amends.participant._dispatch.exception_reports import ExceptionReporter
 from amends.participant._dispatch.handler_contexts import BufferedContext
 from amends.participant._dispatch.late_results import LateResults
 from amends.participant._dispatch.limiter import Limiter, LimitReachedError
+from amends.participant._dispatch.long_steps import LongSteps
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
@@ -68,10 +71,21 @@ from amends.participant.context import (
     is_rejection,
     step_of,
 )
-from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault, refusal_in, with_code
+from amends.participant.errors import (
+    NotDone,
+    NotInStep,
+    Rejected,
+    StepStopped,
+    TryLater,
+    WiringFault,
+    refusal_in,
+    with_code,
+)
 from amends.v1.payload_marks_pb2 import RecoveredResponse
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from amends.participant._dispatch.handler_contexts import HandlerContext
 
 log = logging.getLogger("amends.participant")
@@ -116,6 +130,7 @@ class StepCalls:
 
         self._in_flight = in_flight
         self._keys = KeyMemory()
+        self.long_steps = LongSteps(self._keys, asyncio.get_running_loop().time if virtual_time else time.monotonic)
         self.limiter = Limiter(threads)
         self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)
@@ -143,13 +158,13 @@ class StepCalls:
             if step is None:
                 return await run(call, None)
 
+            if method.heartbeat_s:
+                run = partial(self.long_steps.run, run)
             if self._capacity:  # A retry uses a slot even while it waits for its earlier attempt, which may hang.
                 slot = self.limiter.acquire_capacity(method, step, self._capacity)
 
             while (other := self._keys.begin(step, method.name, call.request.sent)) is not None:
-                if method.sync:
-                    self._late_results.join(step)
-                await call.executor.wait(other, step)
+                await self._wait_for(other, call, step)
 
             try:
                 if step.attempt == 1 and LACKS_RESPONSE not in call.metadata:
@@ -167,6 +182,13 @@ class StepCalls:
             if slot is not None:
                 self.limiter.release(slot)
             self._in_flight.end()
+
+    async def _wait_for(self, other: Future[None], call: Call, step: StepContext) -> None:
+        """Wait for the call that holds the key, unless that is a long step which hangs."""
+        self.long_steps.release_hung(step)
+        if call.method.sync:
+            self._late_results.join(step)
+        await call.executor.wait(other, step)
 
     def _skipped_its_guard(self, call: Call, step: StepContext) -> bool:
         """A handler that has never opened a guard may implement the barrier itself, but then it ignores step terms."""
@@ -287,7 +309,7 @@ class StepCalls:
             span.ended(verdict)
             return verdict
 
-    async def _invoke(self, call: Call, step: StepContext | None) -> Verdict:
+    async def _invoke(self, call: Call, step: StepContext | None) -> Verdict:  # noqa: PLR0911 - one for each ending
         """Run the handler and convert its exceptions to statuses."""
         try:
             run = _run_with_django if django_connections.is_configured() else _run
@@ -298,6 +320,8 @@ class StepCalls:
             return wire.rejected(rejection, participant=self.participant)
         except TryLater as later:
             return wire.try_later(later)
+        except StepStopped:
+            return wire.stopped()
         except LimitReachedError as reached:  # from the launch of a saga function
             return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
         except WiringFault as fault:
@@ -395,13 +419,14 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         error = refusal_in(raised)
 
     # The review comes before the guard, which must not record a refusal that the handler's writes contradict.
-    if step is not None and step.state.writes is not None:
-        if isinstance(error, NotDone | grpc.aio.AbortError) or _code(call.executor.context) != 0:
+    if step is not None and (step.state.writes is not None or step.state.reports is not None):
+        is_refused = isinstance(error, NotDone | grpc.aio.AbortError) or _code(call.executor.context) != 0
+        if is_refused and step.state.writes is not None:
             try:
                 await step.state.writes.settle(step.time_remaining(), blocking=call.method.sync)
             except asyncio.CancelledError as cancelled:
                 error = cancelled
-        error = step.state.writes.review(error)
+        error = _reviewed(step, error)
         if error is None or isinstance(error, grpc.aio.AbortError):
             context = call.executor.context
             error = doubt_of_status(step, _context_status(context).code, context.trailing_metadata()) or error
@@ -425,6 +450,7 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
         if method.sync:
             # The Django barrier refuses a block in any other thread, because this one could not commit it.
             step.state.thread_id = threading.get_ident()
+            step.state.thread_context = call.executor.context
 
     try:
         returned = method.behaviour(call.message, call.executor.context)
@@ -559,15 +585,25 @@ def _encode_response(call: Call, step: StepContext | None, returned: object) -> 
     return Answer(response, step.state.abort_reason, has_conflict=bool(step.state.conflicts))
 
 
+def _reviewed(step: StepContext, error: BaseException | None) -> BaseException | None:
+    """Return the exception that ends the call, given the handler's own, its writes and its reports."""
+    writes = step.state.writes
+    if writes is not None:
+        error = writes.review(error)
+    if step.state.reports is not None:
+        error = step.state.reports.review(error, None if writes is None else writes.first_open())
+    return error
+
+
 def doubt_of_status(
     step: StepContext, code: grpc.StatusCode, trailers: Iterable[wire.Pair] | None
 ) -> BaseException | None:
-    """Return the error that replaces a rejection code on the context, if the handler's writes contradict it."""
-    if step.state.writes is None or not is_rejection(step, code):
+    """Return the error that replaces a rejection code on the context, if the handler's work contradicts it."""
+    if (step.state.writes is None and step.state.reports is None) or not is_rejection(step, code):
         return None
     info = wire.error_info(trailers)
     refusal = Rejected(f"the handler ended with {code.name}", reason=info.reason or code.name, metadata=info.metadata)
-    reviewed = step.state.writes.review(refusal)
+    reviewed = _reviewed(step, refusal)
     return None if reviewed is refusal else reviewed
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import grpc
 from google.protobuf.message import Message
 
+from amends._shared.long_steps import WATCH_PATH
 from amends._shared.tracing import ExceptionDetails
 from amends.participant import _wire as wire
 from amends.participant._dispatch.call import (
@@ -47,7 +48,7 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
     Args:
         participant: The participant's name. It is the `ErrorInfo.domain` of rejections.
         capacity: The most concurrent steps; 0 means unlimited. Announce no more than the server has threads, or calls
-            spend their deadline waiting for one.
+            spend their deadline waiting for one. With long steps, leave one thread free, which serves their reports.
         exception_details: Who gets the message and stack of a handler's exception; see `ParticipantServer`.
     """
 
@@ -65,6 +66,8 @@ class SyncStepInterceptor(grpc.ServerInterceptor):
         """Return the handler for one call."""
         handler = continuation(handler_call_details)
         path = handler_call_details.method
+        if path == WATCH_PATH:
+            return self._calls.long_steps.sync_handler()
         if handler is None or path.startswith(GRPC_PREFIX):
             return handler
         if handler.unary_unary is not None:

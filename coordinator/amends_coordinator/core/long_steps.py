@@ -1,0 +1,114 @@
+"""The rules for a long step, which is one whose method declares a heartbeat.
+
+Its handler reports at least once in each heartbeat, and stops at a report if its node has said so, or if its call has
+ended. So the coordinator can wait for a handler to stop, which it cannot do for any other step:
+
+1. A rollback waits for an attempt that reports, instead of cancelling it after the grace period.
+2. An attempt may end without a word from its handler: the call breaks, times out or is cancelled, or its node is gone.
+   The attempt is then *stopping*. Its end is recorded, but it stays in flight for one more heartbeat. A live handler
+   stops meanwhile, so neither a retry nor a compensation overlaps it.
+3. An attempt that has moved the checkpoint, or has stopped on request, costs no budget.
+4. Without a barrier, a rollback is proven only if each unknown attempt has said that it stopped. A handler that hangs
+   may wake up, and do one more piece of work.
+
+The engine asks for the reports, and ends an attempt that is silent: see `calls.watching`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.reports import STOPPED, Progress
+from amends_coordinator.core.model.states import Outcome, StepKind
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.ids import NodeId
+    from amends_coordinator.core.model.plan import StepPlan
+    from amends_coordinator.core.model.saga import Intent
+
+_NO_PROGRESS = Progress()
+_CUT_OFF_CODES = ("UNAVAILABLE", "CANCELLED")
+_LONG_ATTEMPT_US = 1_000_000
+"""A call that fails sooner was hardly interrupted. Its service is more likely to be down."""
+
+
+def record_report(draft: Draft, call: Intent, report: Progress) -> Intent:
+    """Store a report of the attempt in flight, unless it changes nothing."""
+    before = call.progress or _NO_PROGRESS
+    has_advanced = report.checkpoint not in ("", before.checkpoint)
+    after = replace(
+        report,
+        text=report.text or before.text,
+        checkpoint=report.checkpoint or before.checkpoint,
+        attempt=call.attempt,
+        checkpoint_attempt=call.attempt if has_advanced else before.checkpoint_attempt,
+    )
+    if after == before:
+        return call
+
+    draft.mark_progress()
+    return draft.put(call, progress=after)
+
+
+def record_end(draft: Draft, step: StepPlan, call: Intent, answer: AttemptResult) -> Intent:
+    """Store the last report of an attempt that has ended, and the doubt that only a long step leaves."""
+    if answer.progress is not None:
+        call = record_report(draft, call, answer.progress)
+    if answer.outcome is Outcome.SUCCEEDED:
+        return call
+
+    if answer.outcome is not Outcome.UNKNOWN:
+        return draft.put(call, unsettled=True) if guards.has_done_part(call) else call
+    # A rollback drops a step that has nothing to undo before the usual rules record its doubt.
+    return draft.put(call, unsettled=True) if step.kind is StepKind.READ_ONLY else call
+
+
+def close_orphan(draft: Draft, call: Intent, answer: AttemptResult, lease_left_us: Mapping[NodeId, int]) -> None:
+    """Let an attempt of an earlier owner stop. Its heartbeat counts from when its handler's permit ended."""
+    if call.attempts[-1].end_time is not None:
+        return  # It was stopping already. Nodes that restart often must not make it wait for ever.
+
+    call = draft.close_attempt(call, answer)
+    *earlier, last = call.attempts
+    if call.progress is not None and call.has_reported and last.node in lease_left_us:
+        since_permit_us = max(0, call.progress.early_stop_us - lease_left_us[last.node])
+        last = replace(last, end_time=Instant(max(last.start_time, draft.at.now - since_permit_us)))
+    draft.put(call, attempts=(*earlier, last), unsettled=True)
+
+
+def recorded_answer(call: Intent) -> AttemptResult:
+    """Return the answer with which a stopping attempt was closed."""
+    last = call.attempts[-1]
+    return AttemptResult(
+        outcome=Outcome.UNKNOWN, status_code=last.status_code, reason=last.reason, message=call.last_error
+    )
+
+
+def costs_no_budget(call: Intent, answer: AttemptResult) -> bool:
+    """Whether an attempt has advanced, has stopped on request, or has lost its node, which leaves no status code."""
+    has_advanced = call.progress is not None and call.progress.checkpoint_attempt == call.attempt
+    has_lost_node = answer.outcome is Outcome.UNKNOWN and not answer.status_code
+    return has_advanced or has_lost_node or answer.reason == STOPPED
+
+
+def cut_off_note(action: Intent) -> str:
+    """Explain a budget that was spent on attempts whose connections broke while they ran, or return ""."""
+    charged = [attempt for attempt in action.attempts if attempt.status_code and attempt.outcome is Outcome.UNKNOWN]
+    were_cut_off = all(
+        attempt.status_code in _CUT_OFF_CODES and (attempt.end_time or 0) - attempt.start_time >= _LONG_ATTEMPT_US
+        for attempt in charged
+    )
+    if len(charged) < 2 or not were_cut_off:
+        return ""
+    return (
+        f" ({len(charged)} attempts were cut off while they ran, as by restarts of their workers; a step with"
+        " heartbeat= that reports checkpoints resumes instead)"
+    )

@@ -1,0 +1,30 @@
+"""What a long step has reported."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+STOPPED = "AMENDS_STOPPED"
+"""The reason of an attempt whose handler has ended after part of its work, because it was told to stop."""
+SILENT = "AMENDS_SILENT"
+"""The reason of an attempt that the coordinator has ended, because it got no report for a whole heartbeat."""
+
+
+class Progress(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest report of a long step. The ledger stores it as JSON, under these names.
+
+    Attributes:
+        text: The progress that people may read, as JSON, or "".
+        checkpoint: The header with which the next attempt resumes, or "".
+        heartbeat_us: The heartbeat that the handler's own code declares. A deployment may have changed it.
+        early_stop_us: The handler is told to stop this long before the lease of its node ends.
+        attempt: The attempt that made the report. The core sets it, like `checkpoint_attempt`.
+        checkpoint_attempt: The attempt that last changed the checkpoint.
+    """
+
+    text: str = ""
+    checkpoint: str = ""
+    heartbeat_us: int = 0
+    early_stop_us: int = 0
+    attempt: int = 0
+    checkpoint_attempt: int = 0

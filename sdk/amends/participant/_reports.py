@@ -1,0 +1,153 @@
+"""The reports of one attempt, and the rules for a handler that was told to stop or has a checkpoint."""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+from typing import TYPE_CHECKING, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from amends._definition.payloads import Reading, from_message, message_class, to_message
+from amends._definition.payloads.public_json import public_json
+from amends._shared.long_steps import CHECKPOINT_LIMIT_BYTES
+from amends.errors import DefinitionError, UnreadablePayloadError
+from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptResponse
+from amends.participant._wire import log
+from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, StepStopped, TryLater, leaves_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptRequest
+
+T = TypeVar("T")
+
+UNWATCHED_S = 10.0
+"""A coordinator that has not asked about an attempt by now is not going to."""
+
+
+class Reports:
+    """The handler's threads and tasks write the reports, and the server reads them. Each value is replaced whole.
+
+    Args:
+        step: The step's name.
+        now: The clock, in seconds.
+        heartbeat_s: 0 for a step that has none. Nobody reads its reports, but it can still be stopped.
+        checkpoint: The one that the coordinator has sent.
+
+    Attributes:
+        must_stop: The next report raises `StepStopped`.
+        has_raised: A report has done so.
+    """
+
+    must_stop = False
+    has_raised = False
+
+    def __init__(
+        self, step: str, now: Callable[[], float], heartbeat_s: float = 0.0, checkpoint: bytes | None = None
+    ) -> None:
+        self.heartbeat_s = heartbeat_s
+        self.checkpoint = checkpoint
+        self._step = step
+        self._now = now
+        self._progress = ""
+        self._began_s = now()
+        self._reported_s = self._began_s
+        self._is_watched = False
+        self._permit_end_s = math.inf
+
+    @property
+    def silent_s(self) -> float:
+        """The time since the latest report."""
+        return max(0.0, self._now() - self._reported_s)
+
+    def report(self, progress: object, checkpoint: object, *, has_call_ended: bool) -> None:
+        """See `StepContext.report`."""
+        now_s = self._now()
+        if not self.has_raised:  # The cleanup has one heartbeat, even if it goes on reporting.
+            self._store(progress, checkpoint)
+            self._reported_s = now_s
+        if self.heartbeat_s and not self._is_watched and now_s - self._began_s > UNWATCHED_S:
+            _warn_of_unwatched(self._step)
+
+        if self.has_raised or self.must_stop or has_call_ended or now_s >= self._permit_end_s:
+            self.has_raised = True
+            raise StepStopped(f"step {self._step} must stop")
+
+    def _store(self, progress: object, checkpoint: object) -> None:
+        """Keep both values or neither."""
+        text = self._progress if progress is None else public_json(progress, f"the progress of step {self._step}")
+        if checkpoint is not None:
+            self.checkpoint = _encoded(checkpoint, f"the checkpoint of step {self._step}")
+        self._progress = text
+
+    def read_checkpoint(self, kind: type[T]) -> T | None:
+        """See `StepContext.last_checkpoint`."""
+        message_type = message_class(kind, f"the checkpoint of step {self._step}")
+        if self.checkpoint is None:
+            return None
+        try:
+            return from_message(kind, message_type.FromString(self.checkpoint), Reading.UNDO)
+        except (DecodeError, UnreadablePayloadError):
+            log.warning("the checkpoint of step %s does not fit %r, so the step begins again", self._step, kind)
+            return None
+
+    def watch(self, request: WatchAttemptRequest) -> None:
+        """Apply a coordinator's question."""
+        self._is_watched = True
+        self._permit_end_s = self._now() + request.permit_s if request.HasField("permit_s") else math.inf
+        if request.stop:
+            self.must_stop = True
+
+    def latest(self) -> WatchAttemptResponse:
+        return WatchAttemptResponse(
+            heartbeat_s=self.heartbeat_s, silent_s=self.silent_s, progress=self._progress, checkpoint=self.checkpoint
+        )
+
+    def review(self, error: BaseException | None, open_write: str | None) -> BaseException | None:
+        """Return the exception that ends the call, given the handler's own. None means that it returned.
+
+        A handler that has swallowed `StepStopped` has done only part of its work, so its result does not count. A
+        failure of its cleanup stays a failure. `open_write` names a request that may still take effect.
+        """
+        if self.has_raised and (error is None or _is_clean_stop(error)):
+            if open_write is None:
+                return StepStopped(f"step {self._step} has stopped")
+            return OutcomeUnknownError(f"the step has stopped, but {open_write} may still take effect")
+
+        if self.checkpoint is None or not isinstance(error, NotDone):
+            return error
+        doubt = OutcomeUnknownError(f"{error} (after part of the work, which the step's checkpoint records)")
+        if isinstance(error, Rejected):
+            doubt.rejection = error
+        elif isinstance(error, TryLater):
+            doubt.retry_after = error.retry_after
+        return doubt
+
+
+def _is_clean_stop(error: BaseException) -> bool:
+    """Whether a stopped handler raised nothing but that stop, or a refusal. A task group may have wrapped it."""
+    return all(isinstance(leaf, StepStopped | NotDone) for leaf in leaves_of(error))
+
+
+def _encoded(checkpoint: object, what: str) -> bytes:
+    message_class(type(checkpoint), what)  # Its error names the checkpoint.
+    data = to_message(type(checkpoint), checkpoint, what).SerializeToString(deterministic=True)
+    if len(data) > CHECKPOINT_LIMIT_BYTES:
+        raise DefinitionError(
+            f"{what} has {len(data):,} bytes, and the limit is {CHECKPOINT_LIMIT_BYTES}: report a position, such as a "
+            "count or an id, and keep the data elsewhere"
+        )
+    return data
+
+
+@lru_cache(maxsize=256)
+def _warn_of_unwatched(step: str) -> None:
+    log.warning(
+        "no coordinator asks for the reports of step %s, so a rollback cannot stop it, and a restart may repeat its "
+        "work. That is expected if its saga began before the step had heartbeat=, or on a coordinator of release "
+        "0.9.0. Otherwise let calls of amends.internal.v1alpha1.LongStepService through your proxy and interceptors. "
+        "This is logged once",
+        step,
+    )
