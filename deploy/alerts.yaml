@@ -173,7 +173,7 @@ groups:
       - alert: AmendsCallsFailing
         expr: >-
           sum by (job, method) (amends:call_attempts:increase5m{outcome=~"not_sent|unknown|wiring_fault"}) > 0
-          unless on (job, method) amends:call_attempts:increase5m{outcome!~"not_sent|unknown|wiring_fault|polling"} > 0
+          unless on (job, method) amends:call_attempts:increase5m{outcome!~"not_sent|unknown|wiring_fault|polling|stopped"} > 0
           unless on (job) last_over_time(amends:hold_oldest_age_seconds:max[10m]) > 0
         for: 10m
         labels:

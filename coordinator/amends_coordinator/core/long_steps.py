@@ -55,6 +55,10 @@ def record_report(draft: Draft, call: Intent, report: Progress) -> Intent:
         return call
 
     draft.mark_progress()
+    has_news = has_advanced or after.text != before.text
+    if has_news and call.attempts[-1].end_time is None:
+        # The step is working again. Otherwise it would count as failing for as long as this attempt runs.
+        return draft.put(call, progress=after, last_error="", last_code="")
     return draft.put(call, progress=after)
 
 
@@ -62,6 +66,8 @@ def record_end(draft: Draft, step: StepPlan, call: Intent, answer: AttemptResult
     """Store the last report of an attempt that has ended, and the doubt that only a long step leaves."""
     if answer.progress is not None:
         call = record_report(draft, call, answer.progress)
+    if answer.reason == STOPPED:
+        call = draft.put(call, last_error="", last_code="")  # It is no failure.
     if answer.outcome is Outcome.SUCCEEDED:
         return call
 

@@ -321,6 +321,8 @@ def when_unknown(step: StepPlan, plan: Plan) -> Iterator[str]:
     is_slow = (retry.minimum_attempts - 1) * (step.action.timeout_us + retry.initial_delay_us) >= retry.total_timeout_us
     budget = f"at least {retry.minimum_attempts} attempts" if is_slow else readable(retry.total_timeout_us)
     retried = f"retried with the same key for {budget}{attempts}{window}"
+    if step.action.heartbeat_us:
+        retried += f"; a silence of {readable(step.action.heartbeat_us)} ends an attempt, and one that advances is free"
     yield "not retried (at_most_once)" if step.at_most_once else retried
 
     if step.best_effort:

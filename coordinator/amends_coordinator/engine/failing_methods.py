@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
-from amends_coordinator.core.model.saga import POLLING
+from amends_coordinator.core.model.saga import BENIGN_OUTCOMES
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.ledger.function_failures import failure_of
 
@@ -56,7 +56,7 @@ def judge(saga_count: int, calls: Iterable[Intent], before: Instant) -> FailingM
 
 
 def _failures(call: Intent) -> list[Attempt]:
-    """Return the attempts since the last success or poll, newest first. Holds and functions have their own reports."""
+    """Return the attempts since the last success, poll or stop, newest first. Holds and functions have their own reports."""
     if call.was_held or (call.step == LAUNCH and failure_of(call.attempts, call.refusals, call.last_error)):
         return []
     ended = (attempt for attempt in reversed(call.attempts) if attempt.outcome is not None)
@@ -64,4 +64,4 @@ def _failures(call: Intent) -> list[Attempt]:
 
 
 def _has_failed(attempt: Attempt) -> bool:
-    return attempt.outcome is not Outcome.SUCCEEDED and attempt.reason != POLLING
+    return attempt.outcome is not Outcome.SUCCEEDED and attempt.reason not in BENIGN_OUTCOMES

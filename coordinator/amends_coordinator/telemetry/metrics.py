@@ -16,7 +16,7 @@ from amends_coordinator.core.decide import TIMED_OUT
 from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.given_up import FUNCTION_GAVE_UP_CODE
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
-from amends_coordinator.core.model.saga import POLLING
+from amends_coordinator.core.model.saga import BENIGN_OUTCOMES
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
 from amends_coordinator.ports.ledger.holds import HoldScope
 from amends_coordinator.telemetry import names
@@ -184,7 +184,7 @@ class Metrics:
         labels = {
             names.LABEL_METHOD: self._methods.of(intent.method),
             names.LABEL_DIRECTION: intent.direction.lower(),
-            names.LABEL_OUTCOME: POLLING.lower() if attempt.reason == POLLING else outcome.lower(),
+            names.LABEL_OUTCOME: BENIGN_OUTCOMES.get(attempt.reason) or outcome.lower(),
         }
         self._call(max(0, ended_us - attempt.start_time) / MICROS, labels)
 

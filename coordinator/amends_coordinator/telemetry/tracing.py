@@ -34,7 +34,7 @@ from amends_coordinator.core.functions.steps import point_of_no_return_step
 from amends_coordinator.core.guards import is_known_to_have_happened, is_past_point_of_no_return, is_suspended
 from amends_coordinator.core.model.client import LAUNCH, ClientPlan, FunctionPlan, StepRole
 from amends_coordinator.core.model.ids import Instant, StepName
-from amends_coordinator.core.model.saga import FIRST_ATTEMPTS_KEPT, POLLING
+from amends_coordinator.core.model.saga import BENIGN_OUTCOMES, FIRST_ATTEMPTS_KEPT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.core.tracing import EXPORTED_STATES, FAULTS, SAMPLED, attempt_span_id, saga_span_id
 from amends_coordinator.ports.ledger import LedgerError, UnreadableSagaError
@@ -535,8 +535,8 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         end_time = attempt.end_time or intent.updated_time
         error = None
         message = ""
-        if attempt.reason == POLLING:
-            attributes[names.TRACE_OUTCOME] = POLLING.lower()
+        if attempt.reason in BENIGN_OUTCOMES:
+            attributes[names.TRACE_OUTCOME] = BENIGN_OUTCOMES[attempt.reason]
         elif run_error or attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
             error = run_error or attempt.status_code or outcome.value.lower()
             attributes[names.ERROR_TYPE] = error

@@ -3,6 +3,7 @@
 from amends._operator.diagnosis import attempt_text
 from amends._shared.formats import duration, enum_word
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
+from amends._shared.long_steps import STOPPED
 from amends._shared.saga_functions import FUNCTION_SILENT, LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
 from amends.v1.saga_pb2 import (
     OUTCOME_NOT_SENT,
@@ -27,6 +28,7 @@ LAUNCH_ADVICE = (
 )
 
 _REJECTIONS = (OUTCOME_REJECTED, OUTCOME_REJECTED_SEALED)
+_BY_REASON = {"POLLING": "polling", STOPPED: "stopped on request", "AMENDS_SILENT": "made no report"}
 _RUN_OUTCOMES = {"": "started", FUNCTION_SILENT: "worker stopped responding"}
 _OUTCOMES = {OUTCOME_REJECTED_SEALED: "rejected", OUTCOME_WIRING_FAULT: "configuration error"}
 _STATE_NOTES = {
@@ -62,7 +64,7 @@ def is_polling(intent: Intent) -> bool:
 
 def attempt_has_failed(attempt: Attempt) -> bool:
     has_error = attempt.outcome != OUTCOME_SUCCEEDED or bool(attempt.error_reason)
-    return attempt.HasField("end_time") and has_error and not is_poll(attempt)
+    return attempt.HasField("end_time") and has_error and not is_poll(attempt) and attempt.error_reason != STOPPED
 
 
 def is_cancelled(intent: Intent, attempt: Attempt) -> bool:
@@ -83,8 +85,8 @@ def outcome_label(intent: Intent, attempt: Attempt) -> str:
 
 def attempt_label(intent: Intent, attempt: Attempt) -> str:
     """Say what happened to an attempt, such as "timed out". Return "" if it has not ended."""
-    if is_poll(attempt):
-        return "polling"
+    if attempt.error_reason in _BY_REASON:
+        return _BY_REASON[attempt.error_reason]
     return attempt_text(intent, attempt) or outcome_label(intent, attempt)
 
 
