@@ -169,7 +169,8 @@ def _listen(
         try:
             return server.add_insecure_port(settings.unix_address)
         except RuntimeError as error:
-            raise CannotListenError(f"can't listen on {settings.unix_address}; set AMENDS_SOCKET_DIR") from error
+            advice = "check that its disk is not full, or set AMENDS_SOCKET_DIR"
+            raise CannotListenError(f"can't listen on {settings.unix_address}; {advice}") from error
 
     host = settings.host
     if not settings.shares_ports:  # Otherwise the supervisor has reserved the port.

@@ -54,7 +54,9 @@ async def embedded(
             outcome = await client.run(buy("B2", "debit"))
 
     Entering creates or upgrades the ledger and resumes its sagas. The ledger holds their definitions, so the process
-    needs only the services. If the database role may not create tables, run `amends migrate` with another role first.
+    needs only the services. If your PostgreSQL role may not create tables, set `AMENDS_LEDGER_SCHEMA=amends_ledger`,
+    and run `amends migrate` with another role first. Without that setting, the command would put the ledger among
+    your own tables. Then grant your role the use of that schema, its tables and its sequences.
 
     Leaving ends the relay, and waits up to the setting `stop_grace_s` for the calls in flight. A handler that still
     runs gets two more seconds, and the process may then exit during it. An unhandled SIGTERM counts as a crash. In both
@@ -79,8 +81,8 @@ async def embedded(
         name: The application's name. Pass it from the first start, so that no other application sends the same
             idempotency keys. A new ledger stores it as the scope of those keys, which then survive a change of `name`
             and a move to a separate coordinator. A node with a different `ledger_name` cannot use that ledger. If the
-            first start has no `name`, or sets `ledger_name`, nothing is stored and each node's `ledger_name` applies.
-            It also names the participant, as for `ParticipantServer`, so stop all workers before you change it.
+            first start has no `name`, or sets `ledger_name`, the keys have the name in that setting instead.
+            `name` also names the participant, as for `ParticipantServer`, so stop all workers before you change it.
         settings: Coordinator settings by their lower-case names, such as `{"ledger_schema": "sagas"}`. They override
             the `AMENDS_*` variables. Those for the ledger URL, host, ports, workers, TLS, authentication and log output
             are refused here, and their variables are ignored.

@@ -155,4 +155,5 @@ def startup_error(dialect: SqlDialect, error: DBAPIError) -> LedgerError:
     problem = f"the ledger at {dialect.place} can't be used: {dialect.explain(error)}"
     if dialect.is_corrupt(error):
         return LedgerSchemaError(f"{problem}; use another {dialect.noun}, or restore this one from a backup")
-    return LedgerUnavailableError(f"{problem}; fix that and start again, or use another {dialect.noun}")
+    # Advice to use another ledger would abandon the sagas in this one.
+    return LedgerUnavailableError(f"{problem}; fix that and start again")

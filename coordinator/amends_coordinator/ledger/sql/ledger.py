@@ -38,7 +38,6 @@ from amends_coordinator.ports.ledger import (
     UNLIMITED_QUOTA,
     AbortResult,
     LedgerError,
-    LedgerNameError,
     LedgerSchemaError,
     LedgerUnavailableError,
     NodeFencedError,
@@ -189,6 +188,7 @@ class SqlLedger:
         self._statistics = Statistics()
         self._recent = RecentSagas()
         self._live = LiveSagas()
+        self._check_files: Callable[[], None] = lambda: None
 
         self.keeps_whole_responses = False
         self.unlimited_until: Instant | None = None
@@ -252,6 +252,7 @@ class SqlLedger:
         membership.lock_out_starts(connection, dialect)
         self.keeps_whole_responses = migrate.keeps_whole_responses(connection)
         self.unlimited_until = migrate.unlimited_until(connection)
+        self._check_files = dialect.watch_files()
 
         if self.shared and (rival := membership.foreign_node(connection, self._application, dialect.place)):
             return rival
@@ -259,7 +260,10 @@ class SqlLedger:
         settings = self._settings
         if settings is not None:
             settings = replace(settings, database=dialect.marks(connection))
-            if rival := self._check_name(connection, settings):
+            # This precedes `membership.register`, because only a ledger without node rows takes a name.
+            ledger_name.store_if_new(connection, self._name_if_new)
+            rival, self.former_name = ledger_name.check(connection, dialect, settings)
+            if rival is not None:
                 return rival
 
         if not self.shared:
@@ -268,19 +272,6 @@ class SqlLedger:
         membership.register(connection, dialect, node, lease_s, self._application, settings)
         register_key(connection, dialect, node)
         return None
-
-    def _check_name(self, connection: Connection, own: NodeSettings) -> membership.Rival | None:
-        """Apply the rules of `ledger_name`, before this node has a row."""
-        ledger_name.store_if_new(connection, self._name_if_new)
-        is_stored = ledger_name.require_stored(connection, own.ledger_name)
-
-        last = ledger_name.last_record(connection)
-        if last is not None and last.ledger_name != own.ledger_name:
-            self.former_name = last.ledger_name
-            if not is_stored:
-                ledger_name.require_unchanged(connection, self._dialect, own, last)
-
-        return ledger_name.peer_with_other_name(connection, own) if self.shared and not is_stored else None
 
     async def _report_newer_formats(self, access: _Access) -> None:
         """Open dead letters for sagas that a newer release wrote, because this node never claims them."""
@@ -308,7 +299,12 @@ class SqlLedger:
 
     async def heartbeat(self, now: Instant) -> None:
         access = self._opened()
-        await access.writer.run(lambda connection: membership.heartbeat(connection, access.node, now), urgent=True)
+
+        def beat(connection: Connection) -> None:
+            self._check_files()
+            membership.heartbeat(connection, access.node, now)
+
+        await access.writer.run(beat, urgent=True)
 
     async def put_slots(self, slots: Mapping[str, SlotReservation]) -> None:
         access = self._opened()
@@ -773,24 +769,12 @@ class ReadOnlyLedger(SqlLedger):
         try:
             if revision < REVISION:
                 await pool.run(older_schema.adapt_queries)
-            await pool.run(partial(self._require_name, revision=revision))
+            if self._settings is not None:
+                await pool.run(partial(ledger_name.check_reader, own=self._settings, revision=revision))
             await pool.run(partial(require_keys, dialect=self._dialect))
         except BaseException:
             await self.close()
             raise
-
-    def _require_name(self, connection: Connection, revision: str) -> None:
-        """Responses show idempotency keys. So a reader without a name of its own needs that of the last node."""
-        own = self._settings
-        if own is None or revision < ledger_name.STORED_NAME_REVISION:
-            return
-        is_stored = ledger_name.require_stored(connection, own.ledger_name)
-        if is_stored or own.is_name_set or revision < ledger_name.RECORDED_NAME_REVISION:
-            return
-
-        last = ledger_name.last_record(connection)
-        if last is not None and last.ledger_name != own.ledger_name:
-            raise LedgerNameError(last.ledger_name, used_by="the last node")
 
     async def cluster(self) -> ClusterView:
         return await self._opened().pool.run(partial(membership.view, dialect=self._dialect))

@@ -59,7 +59,35 @@ def store_if_new(connection: Connection, name: str) -> None:
         connection.execute(update(compatibility).values(ledger_name=name, oldest_revision=oldest))
 
 
-def require_stored(connection: Connection, name: str) -> bool:
+def check(connection: Connection, dialect: SqlDialect, own: NodeSettings) -> tuple[membership.Rival | None, str]:
+    """Check the name of a node that has no row yet. Return any rival, and the last node's name if that was another."""
+    is_stored = _require_stored(connection, own.ledger_name)
+
+    former_name = ""
+    last = _last_record(connection)
+    if last is not None and last.ledger_name != own.ledger_name:
+        former_name = last.ledger_name
+        if not is_stored:
+            _require_unchanged(connection, dialect, own, last)
+
+    rival = _peer_with_other_name(connection, own) if dialect.shared and not is_stored else None
+    return rival, former_name
+
+
+def check_reader(connection: Connection, own: NodeSettings, revision: str) -> None:
+    """A reader shows idempotency keys. So without a name of its own, it needs that of the last node."""
+    if revision < STORED_NAME_REVISION:
+        return
+    is_stored = _require_stored(connection, own.ledger_name)
+    if is_stored or own.is_name_set or revision < RECORDED_NAME_REVISION:
+        return
+
+    last = _last_record(connection)
+    if last is not None and last.ledger_name != own.ledger_name:
+        raise LedgerNameError(last.ledger_name, used_by="the last node")
+
+
+def _require_stored(connection: Connection, name: str) -> bool:
     """Return whether the ledger stores a name, and raise `LedgerNameError` if that is another one."""
     stored = connection.scalar(select(compatibility.c.ledger_name))
     if stored and stored != name:
@@ -67,7 +95,7 @@ def require_stored(connection: Connection, name: str) -> bool:
     return bool(stored)
 
 
-def last_record(connection: Connection) -> NodeSettings | None:
+def _last_record(connection: Connection) -> NodeSettings | None:
     """Return the record of the last node that wrote one."""
     # On SQLite, the start times come from the nodes' own clocks, which may have gone back.
     order = literal_column("rowid", Integer()) if connection.dialect.name == "sqlite" else node.c.started_time
@@ -75,7 +103,7 @@ def last_record(connection: Connection) -> NodeSettings | None:
     return NodeSettings.from_json(connection.scalar(newest))
 
 
-def require_unchanged(connection: Connection, dialect: SqlDialect, own: NodeSettings, last: NodeSettings) -> None:
+def _require_unchanged(connection: Connection, dialect: SqlDialect, own: NodeSettings, last: NodeSettings) -> None:
     """Raise `LedgerNameError` if unfinished sagas use the name of the `last` node, which is not this node's."""
     is_copy = set(own.database).isdisjoint(last.database)
     # A disk snapshot behind the same URL looks like the original, so a held start may name it. No saga runs then.
@@ -98,7 +126,7 @@ def _has_unfinished(connection: Connection, *where: ColumnElement[bool]) -> bool
     return any(connection.scalar(select(exists().select_from(saga).where(kind, *where))) for kind in _UNFINISHED)
 
 
-def peer_with_other_name(connection: Connection, own: NodeSettings) -> membership.Rival | None:
+def _peer_with_other_name(connection: Connection, own: NodeSettings) -> membership.Rival | None:
     """Return a node with a lease and another name. Only its next heartbeat shows that it runs on this copy."""
 
     def conflict(row: Row[Any]) -> LedgerNameError | None:

@@ -21,6 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection, startup_error
 from amends_coordinator.ledger.sql.membership import fence_incompatible
 from amends_coordinator.ledger.sql.schema import REVISION, VERSION_TABLE, compatibility, metadata
+from amends_coordinator.logger import get_logger
 from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
 _SHARED_VERSION_TABLE = "alembic_version"
 _FIRST_RELEASE_REVISION = "0004"
+
+_log = get_logger(__name__)
 
 
 def upgrade_database(dialect: SqlDialect) -> None:
@@ -143,6 +146,18 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
         # The first release's SDK expects responses of any size, so `grpc_api.response_size` lifts its default limit.
         connection.execute(update(compatibility).values(whole_responses=True))
     fence_incompatible(connection, dialect)
+
+    if revision is None and tables:
+        _warn_about_other_tables(dialect, tables)
+
+
+def _warn_about_other_tables(dialect: SqlDialect, tables: set[str]) -> None:
+    place = "set AMENDS_LEDGER_SCHEMA=amends_ledger" if dialect.shared else "use a file of its own"
+    _log.warning(
+        "the new ledger shares a schema with other tables, so Alembic's autogenerate would propose to drop it",
+        tables=sorted(tables)[:10],
+        repair=f"exclude the ledger's tables from your migrations, or drop them before the first saga and {place}",
+    )
 
 
 def _run_migrations(connection: Connection, legacy: str | None) -> None:

@@ -146,7 +146,10 @@ class ClusterStore(Protocol):
         ...
 
     async def heartbeat(self, now: Instant) -> None:
-        """Write this node's heartbeat in its own transaction."""
+        """Write this node's heartbeat in its own transaction.
+
+        It raises a plain `LedgerError` if the ledger's file was deleted or replaced. The node must then stop.
+        """
         ...
 
     async def put_slots(self, slots: Mapping[str, SlotReservation]) -> None:

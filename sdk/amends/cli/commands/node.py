@@ -72,7 +72,8 @@ def migrate(ledger_url: LedgerUrl = None) -> None:
     with coordinator_extra():
         from amends_coordinator import bootstrap
     try:
-        typer.echo(bootstrap.migrate(ledger_url))
+        with bootstrap.standard_logging():  # Warnings then go to standard error.
+            typer.echo(bootstrap.migrate(ledger_url))
     except (bootstrap.SettingsError, bootstrap.LedgerError) as error:
         raise CommandError(f"Cannot migrate the ledger: {error}") from error
 

@@ -91,7 +91,7 @@ async def test_missing_database_is_reported(postgres: PostgresServer) -> None:
     url = postgres.url("missing")
     assert await refusal(url, LedgerUnavailableError) == (
         f"the ledger at postgresql://127.0.0.1:{postgres.port}/missing can't be used: there is no such database: make "
-        "it with createdb; fix that and start again, or use another database"
+        "it with createdb; fix that and start again"
     )
     with pytest.raises(LedgerUnavailableError, match="make it with createdb"):
         upgrade(url)

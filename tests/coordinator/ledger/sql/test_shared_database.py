@@ -8,7 +8,9 @@ import psycopg
 import pytest
 from alembic import command
 from sqlalchemy import NullPool, create_engine, inspect
+from typer.testing import CliRunner
 
+from amends.cli.app import app
 from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ledger.sql import migrate, urls
 from amends_coordinator.ledger.sql.schema import REVISION
@@ -88,6 +90,27 @@ async def test_application_version_table_is_ignored(url, revision):
     async with opened(url) as ledger:
         await assert_round_trip(ledger)
     assert execute(url, "SELECT * FROM alembic_version") == [revision]
+
+
+def test_new_ledger_among_other_tables_is_reported_once(url, caplog):
+    execute(url, "CREATE TABLE customer (name text)")
+
+    for _ in range(2):
+        assert CliRunner().invoke(app, ["migrate", "--ledger-url", url]).exit_code == 0
+
+    assert caplog.text.count("shares a schema with other tables") == 1
+    assert "tables=['customer']" in caplog.text
+    assert "saga" in tables(url)
+
+
+def test_new_ledger_in_a_schema_of_its_own_is_not_reported(postgres_database, caplog):
+    execute(postgres_database, "CREATE TABLE customer (name text)")
+    environment = {"AMENDS_LEDGER_URL": postgres_database, "AMENDS_LEDGER_SCHEMA": "amends_ledger"}
+
+    assert CliRunner().invoke(app, ["migrate"], env=environment).exit_code == 0
+
+    assert "other tables" not in caplog.text
+    assert tables(postgres_database) == ["customer"]
 
 
 @pytest.mark.sampled(2)

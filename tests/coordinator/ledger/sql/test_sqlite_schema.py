@@ -179,7 +179,7 @@ async def test_directory_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "ledger"
     path.mkdir()
     assert await refusal(path) == (
-        f"the ledger at {path} can't be used: it is a directory, not a file; fix that or use another file"
+        f"the ledger at {path} can't be used: it is a directory, not a file; fix that and start again"
     )
     assert files_in(tmp_path) == ["ledger"]
 
@@ -193,7 +193,7 @@ async def test_unreadable_file_is_refused(tmp_path: Path, monkeypatch: pytest.Mo
     # Root may read every file, so the answer of the operating system is planted.
     monkeypatch.setattr("os.access", may_not)
     assert await refusal(path) == (
-        f"the ledger at {path} can't be used: no permission to read and write the file; fix that or use another file"
+        f"the ledger at {path} can't be used: no permission to read and write the file; fix that and start again"
     )
     assert files_in(tmp_path) == [path.name]
 
