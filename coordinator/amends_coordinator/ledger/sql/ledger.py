@@ -19,6 +19,7 @@ from amends_coordinator.core.text import clean_text
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.sql import expiry, handover, holds, ledger_name, membership, migrate, sizes
+from amends_coordinator.ledger.sql.access import Access
 from amends_coordinator.ledger.sql.key_rotation import register_key, require_keys
 from amends_coordinator.ledger.sql.postgresql import frozen_sessions
 from amends_coordinator.ledger.sql.read import dead_letters, older_schema, open_calls, queues, reads
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.progress import SagaProgress
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
     from amends_coordinator.core.model.states import SagaState
-    from amends_coordinator.ledger.sql.dialect import Lock, SqlDialect
+    from amends_coordinator.ledger.sql.dialect import SqlDialect
     from amends_coordinator.ports.ledger import (
         AuditEntry,
         AuditPage,
@@ -122,37 +123,6 @@ _CACHED_BYTES = min(SMALL_SAGA_BYTES, MIN_INTENTS * ROW_BYTES)
 """Neither `LiveSagas` nor `RecentSagas` keeps a smaller saga."""
 
 
-class _Access:
-    """The resources of an open ledger."""
-
-    def __init__(
-        self, *, node: NodeId, lock: Lock | None, writer: Writer | None, pool: ReadPool, plans: PlanCache
-    ) -> None:
-        self.node = node
-        self.lock = lock
-        self._writer = writer
-        self.pool = pool
-        self.plans = plans
-
-    @property
-    def writer(self) -> Writer:
-        if self._writer is None:
-            raise WriteRefusedError("this ledger is open only for reading")
-        return self._writer
-
-    async def release(self, begin: Callable[[Connection], handover.Release | None], *, whole: bool = True) -> None:
-        """Run `begin` and, if `whole`, the pages that it leaves. Decisions that are queued commit before those."""
-        left = await self.writer.run(begin)
-        while whole and left is not None:
-            left = await self.writer.run(partial(handover.release_page, release=left))
-
-    async def stop(self) -> None:
-        await self.writer.stop()
-        await to_thread(self.pool.close)
-        if self.lock is not None:
-            self.lock.release()
-
-
 class SqlLedger:
     """Implements `Ledger`. See `open_ledger` for the other arguments.
 
@@ -184,7 +154,7 @@ class SqlLedger:
         self._read_connections = read_connections
         self._retry_timeout_s = retry_timeout_s
 
-        self._access: _Access | None = None
+        self._access: Access | None = None
         self._statistics = Statistics()
         self._recent = RecentSagas()
         self._live = LiveSagas()
@@ -217,7 +187,7 @@ class SqlLedger:
             raise
 
         writer = Writer(self._dialect, node, retry_timeout_s=self._retry_timeout_s, batch_written=self._batch_written)
-        access = _Access(
+        access = Access(
             node=node,
             lock=lock,
             writer=writer,
@@ -237,7 +207,7 @@ class SqlLedger:
         with suppress(LedgerError):  # The next start reports them again.
             await self._report_newer_formats(access)
 
-    async def _register(self, access: _Access, lease_s: float) -> None:
+    async def _register(self, access: Access, lease_s: float) -> None:
         """Join the cluster. A rival may have been killed, or run on another copy, so wait for its next heartbeat."""
         register = partial(self._try_to_register, node=access.node, lease_s=lease_s)
         heartbeats: dict[str, Instant | None] = {}
@@ -273,7 +243,7 @@ class SqlLedger:
         register_key(connection, dialect, node)
         return None
 
-    async def _report_newer_formats(self, access: _Access) -> None:
+    async def _report_newer_formats(self, access: Access) -> None:
         """Open dead letters for sagas that a newer release wrote, because this node never claims them."""
         formats = await access.pool.run(tasks.of_later_formats)
         if formats:
@@ -422,7 +392,7 @@ class SqlLedger:
         results = await access.pool.run(lambda connection: reads.load_failures(connection, ids, access.plans))
         return [stored.saga for stored in results.values() if not isinstance(stored, UnreadableSagaError)]
 
-    async def _take_over_stranded(self, access: _Access) -> None:
+    async def _take_over_stranded(self, access: Access) -> None:
         application = self._application
         now_s = time.monotonic()
         if application is not None and self.shared and now_s >= self._next_stranded_s:
@@ -730,7 +700,7 @@ class SqlLedger:
                     ) from error
             await asyncio.sleep(LOCKED_PAUSE_S)
 
-    def _opened(self) -> _Access:
+    def _opened(self) -> Access:
         if self._access is None:
             raise LedgerUnavailableError("this ledger is not open")
         return self._access
@@ -765,7 +735,7 @@ class ReadOnlyLedger(SqlLedger):
             raise LedgerSchemaError(f"the database at {self._dialect.place} has no ledger in it")
 
         pool = ReadPool(self._dialect, connections=1, writer=None)
-        self._access = _Access(node=node, lock=None, writer=None, pool=pool, plans=PlanCache(plans))
+        self._access = Access(node=node, lock=None, writer=None, pool=pool, plans=PlanCache(plans))
         try:
             if revision < REVISION:
                 await pool.run(older_schema.adapt_queries)
