@@ -19,7 +19,11 @@ SECOND = timedelta(seconds=1)
 MINUTE = timedelta(minutes=1)
 DAY = timedelta(days=1)
 OUTAGE_S = 180
-RETRIES = {
+SHORT_DELAYS = {
+    "initial_delay equal to the default": Retry(total_timeout=DAY, initial_delay=0.1 * SECOND),
+    "initial_delay near the default": Retry(total_timeout=DAY, initial_delay=0.101 * SECOND),
+}
+RETRIES = SHORT_DELAYS | {
     "20 s": Retry(total_timeout=20 * SECOND),
     "100 s": Retry(total_timeout=100 * SECOND),
     "100 s of errors": Retry(total_timeout=100 * SECOND),
@@ -50,6 +54,11 @@ async def charge(name: str) -> None:
 @shop.step
 async def ship(name: str) -> None:
     call_vendor(name)
+
+
+@shop.step
+async def pack(name: str) -> None:
+    await asyncio.sleep(1)
 
 
 @shop.saga(timeout=DAY)
@@ -88,6 +97,17 @@ async def trying(saga: RunningSaga, name: str) -> str:
 async def racing(saga: RunningSaga, name: str) -> str:
     call = asyncio.ensure_future(saga.call(charge(name), compensation=False))
     timer = asyncio.ensure_future(saga.sleep("limit", MINUTE))
+    done, pending = await asyncio.wait([call, timer], return_when=asyncio.FIRST_COMPLETED)
+    for task in pending:
+        task.cancel()
+    return "charged" if call in done else "too late"
+
+
+@shop.saga(timeout=DAY)
+async def racing_later(saga: RunningSaga, name: str) -> str:
+    call = asyncio.ensure_future(saga.call(charge(name), compensation=False))
+    await saga.call(pack(name), compensation=False)
+    timer = asyncio.ensure_future(saga.sleep("limit", SECOND))
     done, pending = await asyncio.wait([call, timer], return_when=asyncio.FIRST_COMPLETED)
     for task in pending:
         task.cancel()
@@ -181,10 +201,38 @@ def test_ten_times_the_orders_make_at_most_three_times_the_attempts(storm):
     assert sum(map(len, storm.orders)) <= 3 * sum(map(len, small.orders))
 
 
-def test_calls_just_over_the_threshold_see_an_early_result_promptly():
-    crowd = rehearse(budget.RETRY_STORM_CALLS + 5, outage_s=0.5)
+@pytest.fixture(scope="module")
+def small_crowd():
+    """Just enough orders for the longer backoff wait for a result that is ready after half a second."""
+    orders = [f"order {number}" for number in range(budget.RETRY_STORM_CALLS + 5)]
+    attempts_s.clear()
+    ready_s.update(dict.fromkeys([*orders, *SHORT_DELAYS, "race"], 0.5))
 
-    assert max(times_s[-1] for times_s in crowd.orders) < 2
+    async def main():
+        async with Rehearsal({"shop": [shop]}) as rehearsal:
+            for name in orders:
+                await rehearsal.client.start(patient(name))
+            await asyncio.sleep(0.15)
+
+            for name in SHORT_DELAYS:
+                await rehearsal.client.start(trying(name))
+            end = await rehearsal.run(racing_later("race"))
+            await asyncio.sleep(10)
+            return end.output
+
+    race = run(main, patience_s=600)
+    seen_s = {name: times_s[-1] for name, times_s in attempts_s.items()}
+    return SimpleNamespace(seen_s=seen_s, race=race)
+
+
+def test_small_crowd_sees_an_early_result_promptly(small_crowd):
+    assert small_crowd.seen_s.keys() >= SHORT_DELAYS.keys()
+    assert min(small_crowd.seen_s.values()) >= 0.5
+    assert max(small_crowd.seen_s.values()) < 2
+
+
+def test_call_in_a_small_crowd_wins_its_race_with_a_later_timer(small_crowd):
+    assert small_crowd.race == "charged"
 
 
 def test_calls_up_to_the_threshold_keep_their_exact_times(storm, monkeypatch):

@@ -1,0 +1,85 @@
+"""Rollbacks at an API that knows a resource only by its name."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from grpc import StatusCode
+
+from amends import Codes, Compensated, OnUnknown, Rejected, RunningSaga, StepFailed
+from tests.sdk.functions.shop import Item
+from tests.support.virtual_time import on_virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+STALE = Rejected("no such seat", code=StatusCode.NOT_FOUND)
+
+
+@pytest.mark.parametrize(
+    "errors",
+    [[STALE], [ConnectionError(), STALE], [ConnectionError(), STALE, STALE], [STALE, STALE, ConnectionError(), STALE]],
+    ids=["stale", "error, stale", "error, stale twice", "stale before and after an error"],
+)
+@on_virtual_time
+async def test_seat_is_freed_although_a_replica_lags(shop, errors):
+    """S4."""
+    remaining = list(errors)
+
+    @shop.service.step
+    async def hold(item: Item) -> None:
+        shop.log.append("hold")
+
+    @hold.compensate
+    async def release() -> None:
+        if remaining:
+            raise remaining.pop(0)
+        shop.log.append("release")
+
+    @shop.saga()
+    async def book(saga: RunningSaga, item: Item) -> None:
+        await saga.call(hold(item))
+        await saga.pivot("pay", shop.do("pay", is_refused=True))
+
+    assert isinstance(await shop.run(book), Compensated)
+    assert shop.log == ["hold", "release"]
+
+
+@pytest.mark.parametrize(("options", "falls_back"), [({}, False), ({"on_unknown": OnUnknown.COMPENSATE}, True)])
+@on_virtual_time
+async def test_parent_must_accept_the_doubt_of_a_child_that_met_already_exists(shop, options, falls_back):
+    """S3: the upgrade guide names this option."""
+
+    @shop.service.step
+    async def create(item: Item) -> Item:
+        if "create" in shop.log:
+            raise Rejected("it exists", code=StatusCode.ALREADY_EXISTS)
+        shop.log.append("create")
+        raise ConnectionResetError
+
+    @create.lookup
+    async def get(item: Item) -> Item | None:
+        shop.log.append("get")
+        return item
+
+    @create.compensate
+    async def delete() -> None:
+        shop.log.append("delete")
+
+    @shop.saga()
+    async def provision(saga: RunningSaga, item: Item) -> None:
+        await saga.call(create(item), codes=Codes(already_done=[StatusCode.ALREADY_EXISTS]))
+        raise Rejected("no quota")
+
+    @shop.saga()
+    async def sign_up(saga: RunningSaga, item: Item) -> None:
+        with suppress(StepFailed):
+            await saga.try_call(provision(item), compensation=shop.do("close"), **options)
+        await saga.call("fallback", shop.do("fallback"))
+
+    async with shop.started(sign_up) as handle:
+        await asyncio.sleep(30)
+        parent = await handle.get()
+
+    assert shop.log[:3] == ["create", "get", "delete"]
+    assert ("fallback" in shop.log) == falls_back
+    assert parent.attention_required != falls_back
