@@ -69,6 +69,7 @@ nav:
       - guides/function-failures.md
       - guides/defining-sagas.md
       - guides/retries.md
+      - guides/long-steps.md
       - guides/running-sagas.md
       - guides/control-flow.md
       - guides/child-sagas.md

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from amends._operator import bulk
-from amends._shared import batching, child_sagas, metadata, repair, step_forms, waits
+from amends._shared import batching, child_sagas, long_steps, metadata, repair, step_forms, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
@@ -94,6 +94,12 @@ ROWS = (
         "[Steps of a saga function](#steps-of-a-saga-function)",
         f"{client.MAX_STEPS:,}",
         "A signal gets `TOO_MANY_STEPS`; a step fails the run",
+    ),
+    ("The timeout of one attempt", "1 hour", "A [long step](../guides/long-steps.md) resumes from its checkpoint"),
+    (
+        "The progress and the checkpoint of a long step",
+        f"{long_steps.PROGRESS_LIMIT_BYTES:,} and {long_steps.CHECKPOINT_LIMIT_BYTES} bytes",
+        "`report` raises `DefinitionError`",
     ),
     ("Patches of a saga function", f"{client.MAX_PATCHES:,}", "The run fails"),
     ("The `event_id` of a signal", f"{saga_service.EVENT_ID_LIMIT_BYTES} bytes", ""),

@@ -50,8 +50,9 @@ class SendOptions(TypedDict, total=False):
             action that deletes something passes the predicate as `rejected`, and catches `Rejected`.
         polled: Return a 202 response to an action, because the saga polls for the result. Pass it in the polling step
             too, if the API answers 202 while it works.
-        name: Gives this write a key of its own. A handler needs one for each write but one. Use the same name for the
-            same write on every attempt. Writes are not numbered, because a retry that skips one would shift the keys.
+        name: Gives this write a key of its own. A handler needs one for each write but one, and for every write after
+            a checkpoint. Otherwise the step fails without a retry. Use the same name for the same write on every
+            attempt. Writes are not numbered, because a retry that skips one would shift the keys.
         use_action_key: Send the action's key, so that a compensation or lookup can repeat the action's request. In the
             action, it changes nothing.
         key_lifetime: How long the API remembers a key. A request that would repeat an older key is not sent, and its

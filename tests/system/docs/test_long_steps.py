@@ -1,0 +1,107 @@
+"""Runs the examples of the guide on long steps, and cancels each one in the middle."""
+
+import asyncio
+import importlib
+import os
+import sys
+import threading
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+import amends
+from amends import Committed, Compensated, Saga
+from tests.support.docs.pages import DOCS, named_files
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+NAMES = ("hosting", "in_pieces", "restores", "dumps", "jobs")
+SHORT_CHUNKS = 30
+
+
+@dataclass
+class Dump:
+    name: str
+
+
+@pytest.fixture(scope="module")
+def guide(tmp_path_factory):
+    """Import the page's files with fewer and quicker chunks, and free their module names afterwards."""
+    folder = tmp_path_factory.mktemp("long_steps")
+    files = named_files(DOCS / "guides" / "long-steps.md")
+    with pytest.MonkeyPatch.context() as patch:
+        for name in NAMES:
+            (folder / f"{name}.py").write_text(files[f"{name}.py"], "utf-8")
+            patch.delitem(sys.modules, name, raising=False)
+        patch.syspath_prepend(folder)
+
+        hosting = importlib.import_module("hosting")
+        hosting.CHUNKS = SHORT_CHUNKS
+        hosting.gate = threading.Event()
+        hosting.time = SimpleNamespace(sleep=lambda _: hosting.gate.wait(0.3))
+        yield SimpleNamespace(**{name: importlib.import_module(name) for name in NAMES})
+        for name in NAMES:
+            del sys.modules[name]
+
+
+@pytest.fixture
+async def sagas(guide, tmp_path):
+    guide.hosting.gate.clear()
+    url = f"sqlite:///{tmp_path / 'ledger.db'}"
+    async with amends.embedded(url, services=[guide.hosting.hosting], name="hosting") as sagas:
+        yield sagas
+
+
+@pytest.mark.parametrize("way", ["in_pieces.provision_in_pieces", "restores.provision"])
+async def test_one_restore_is_cancelled_and_another_finishes(guide, sagas, way):
+    module, name = way.split(".")
+    provision = getattr(getattr(guide, module), name)
+    databases = guide.hosting.databases
+
+    cancelled = await sagas.start(provision("cancelled"))
+    await eventually(lambda: databases.get("cancelled"), what="the restore has begun")
+    await cancelled.abort("the customer cancelled")
+    rolled_back = await cancelled.wait()
+
+    guide.hosting.gate.set()
+    finished = await sagas.run(provision(module))
+
+    assert isinstance(rolled_back, Compensated)
+    assert not rolled_back.unproven
+    assert "cancelled" not in databases
+    assert isinstance(finished, Committed)
+    assert databases[module] == list(range(SHORT_CHUNKS))
+
+
+async def test_cancel_kills_the_subprocess_before_the_rollback_ends(guide, sagas, tmp_path, monkeypatch):
+    pid_file = tmp_path / "pid"
+    program = tmp_path / "pg_restore"
+    program.write_text(f"#!/bin/sh\necho $$ > {pid_file}\nexec sleep 60\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    saga = Saga("load", input=Dump)
+    saga.step("load", guide.dumps.load_dump(saga.input.name, "backup.dump"))
+
+    handle = await sagas.start(saga, Dump("db"))
+    await eventually(lambda: pid_file.exists() and pid_file.read_text(), what="the subprocess runs")
+    await handle.abort("the customer cancelled")
+    result = await handle.wait()
+
+    assert not result.unproven
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(pid_file.read_text()), 0)
+
+
+async def test_cancel_stops_the_job_that_a_step_polls(guide, sagas):
+    handle = await sagas.start(guide.jobs.provision_by_job("imported"))
+    await eventually(lambda: "imported" in guide.jobs.jobs, what="the job runs")
+
+    await handle.abort("the customer cancelled")
+    async with asyncio.timeout(30):
+        result = await handle.wait()
+
+    assert isinstance(result, Compensated)
+    assert guide.jobs.jobs["imported"] == "cancelled"
+    assert "imported" not in guide.hosting.databases
