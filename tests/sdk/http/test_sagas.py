@@ -8,7 +8,7 @@ import grpc
 import httpx
 import pytest
 
-from amends import Compensated, Rejected, Saga, Service, StepRejected, TryLater, WiringFault
+from amends import Compensated, Rejected, Saga, Service, StepRejected, TryLater, WiringFault, current_step
 from amends.http import HttpOutcomeUnknownError, send
 from amends.testing import Rehearsal, run
 from amends.v1.saga_pb2 import DeadLetter
@@ -21,11 +21,11 @@ pytestmark = [pytest.mark.version_matrix, pytest.mark.virtual_time]
 ALWAYS = 200
 
 
-def rehearse(action, compensation, *, then_fail=False):
+def rehearse(action, compensation, *, then_fail=False, heartbeat=None, saga_timeout=None):
     """Run a saga of one step. Return the outcome's name or reason, and the saga."""
     service = Service("travel.Stays")
 
-    @service.step
+    @service.step(heartbeat=heartbeat)
     async def book(request: Stay) -> Stay:
         return await action() or Stay()
 
@@ -38,7 +38,7 @@ def rehearse(action, compensation, *, then_fail=False):
         if then_fail:
             raise Rejected("no", reason="DECLINED")
 
-    saga = Saga("stay", input=Stay)
+    saga = Saga("stay", input=Stay, timeout=saga_timeout)
     saga.step("book", book(saga.input))
     saga.pivot("pay", pay(saga.input))
 
@@ -243,3 +243,65 @@ def test_effect(status, error, is_undone):
             assert bool(undone) == is_undone
 
     run(main)
+
+
+@pytest.mark.parametrize("wraps_errors", [False, True])
+def test_step_that_resumes_by_its_own_record_does_not_send_other_work_under_its_key(wraps_errors):
+    """The API would drop each later chunk as a repeat, and the saga would commit with one chunk of four (S3)."""
+    client = mocked({}, seen := [])
+
+    async def copy():
+        for number in range(len(seen), 4):
+            try:
+                await send(client, "POST", f"/chunks/{number}")
+            except HttpOutcomeUnknownError as error:
+                if wraps_errors:
+                    raise RuntimeError("the copy failed") from error
+                raise
+
+    outcome, saga = rehearse(copy, nothing)
+
+    assert outcome == "OUTCOME_UNKNOWN"
+    assert seen == ["/chunks/0"]
+    assert "give each write its own name=" in saga.failure.message
+
+
+def test_step_is_still_retried_if_its_two_writes_go_to_different_apis():
+    """Two APIs do not share their keys, so a retry that skips the first write does no harm."""
+    client = mocked({}, seen := [])
+
+    async def book():
+        for url in ["http://127.0.0.1:1/room", "http://127.0.0.1:2/car"][len(seen) :]:
+            await send(client, "POST", url)
+
+    assert rehearse(book, nothing)[0] == "Committed"
+    assert seen == ["/room", "/car"]
+
+
+@pytest.mark.parametrize(("is_named", "outcome", "count"), [(True, "Committed", 4), (False, "OUTCOME_UNKNOWN", 1)])
+def test_write_after_a_checkpoint_needs_its_own_name(is_named, outcome, count):
+    client = mocked({}, seen := [])
+
+    async def copy_one_chunk_and_fail():
+        step = current_step()
+        number = step.last_checkpoint(int) or 0
+        if number < 4:
+            await send(client, "POST", f"/chunks/{number}", name=f"chunk-{number}" if is_named else None)
+            step.report(checkpoint=number + 1)
+            raise ConnectionError
+
+    assert rehearse(copy_one_chunk_and_fail, nothing, heartbeat=timedelta(seconds=5))[0] == outcome
+    assert len(seen) == count
+
+
+def test_stop_during_a_write_does_not_prove_the_rollback():
+    """The cancelled request may still take effect after the compensation (S4)."""
+    client = mocked({}, [])
+
+    async def book():
+        await current_step().report_while(send(client, "POST", "/slow"))
+
+    outcome, saga = rehearse(book, nothing, heartbeat=timedelta(seconds=5), saga_timeout=timedelta(seconds=20))
+
+    assert outcome == "TIMED_OUT"
+    assert saga.unproven

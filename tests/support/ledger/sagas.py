@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan, StoredDefinition
+from amends_coordinator.core.model.reports import Progress
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -140,6 +141,7 @@ def full(saga_id: str) -> Saga:
         spent_us=2**40,
         spent_attempts=2,
         error_metadata=(("code", "private-error"),),
+        progress=Progress(text='"private-größe"', checkpoint="vCAc=", heartbeat_us=5, attempt=2, checkpoint_attempt=1),
         unsent_us=2**41,
         response=b"",
         last_error="no answer\nat all",
