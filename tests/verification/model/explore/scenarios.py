@@ -434,10 +434,13 @@ def _is_in_the_slice(scenario: Scenario) -> bool:
     if scenario.arbitrary or scenario.undeclared or scenario.clock_faults or scenario.try_later or scenario.locks:
         return True
     if scenario.shape in KINDS_ALONE:
-        return scenario.guarantee is Guarantee.BARRIER or (scenario.elsewhere and scenario.guarantee is Guarantee.KEY)
+        is_elsewhere = scenario.elsewhere and scenario.guarantee is Guarantee.KEY
+        return scenario.guarantee is Guarantee.BARRIER or is_elsewhere or scenario.lags
     if scenario.names or (scenario.bindings and scenario.shape == "(C|C)"):
         return True
-    return scenario.shape in ("C-P", "P-R") or (scenario.shape == "(R|R)" and scenario.guarantee is Guarantee.KEY)
+    return scenario.shape in ("C-P", "P-R", "C-Q") or (
+        scenario.shape == "(R|R)" and scenario.guarantee is Guarantee.KEY
+    )
 
 
 SLICE = tuple(scenario for scenario in EVERYTHING if _is_in_the_slice(scenario))
