@@ -421,7 +421,7 @@ type StepOptions struct {
 	// The method that reports the outcome for this method's idempotency key, named like `compensation`. It must return
 	// this method's response type. Optional.
 	Lookup string `protobuf:"bytes,2,opt,name=lookup,proto3" json:"lookup,omitempty"`
-	// Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s.
+	// Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s, or 1 h with a `heartbeat`.
 	Timeout *durationpb.Duration `protobuf:"bytes,3,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// How the method handles duplicate calls. Unset: `GUARANTEE_KEY`.
 	Guarantee Guarantee `protobuf:"varint,4,opt,name=guarantee,proto3,enum=amends.v1.Guarantee" json:"guarantee,omitempty"`
@@ -439,8 +439,12 @@ type StepOptions struct {
 	// How long the method remembers an idempotency key after its first use. The coordinator does not retry after that.
 	// From 1 ms to 3,650 days. Unset: unlimited.
 	IdempotencyWindow *durationpb.Duration `protobuf:"bytes,9,opt,name=idempotency_window,json=idempotencyWindow,proto3" json:"idempotency_window,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Makes the method a long step: the longest time between two reports of its handler, which only the Python SDK can
+	// make. An attempt that is silent for so long is retried. It does not apply to a poll or a lookup. From 100 ms to
+	// 1 h. Unset: the handler makes no reports.
+	Heartbeat     *durationpb.Duration `protobuf:"bytes,10,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StepOptions) Reset() {
@@ -532,6 +536,13 @@ func (x *StepOptions) GetNothingToUndoCodes() *StatusCodes {
 func (x *StepOptions) GetIdempotencyWindow() *durationpb.Duration {
 	if x != nil {
 		return x.IdempotencyWindow
+	}
+	return nil
+}
+
+func (x *StepOptions) GetHeartbeat() *durationpb.Duration {
+	if x != nil {
+		return x.Heartbeat
 	}
 	return nil
 }
@@ -873,7 +884,7 @@ var File_amends_v1_annotations_proto protoreflect.FileDescriptor
 
 const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\n" +
-	"\x1bamends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xa2\x04\n" +
+	"\x1bamends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xdb\x04\n" +
 	"\vStepOptions\x12\"\n" +
 	"\fcompensation\x18\x01 \x01(\tR\fcompensation\x12\x16\n" +
 	"\x06lookup\x18\x02 \x01(\tR\x06lookup\x123\n" +
@@ -883,7 +894,9 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x16removed_rejected_codes\x18\x06 \x03(\x0e2\x15.amends.v1.StatusCodeR\x14removedRejectedCodes\x12C\n" +
 	"\x12already_done_codes\x18\a \x03(\x0e2\x15.amends.v1.StatusCodeR\x10alreadyDoneCodes\x12I\n" +
 	"\x15nothing_to_undo_codes\x18\b \x01(\v2\x16.amends.v1.StatusCodesR\x12nothingToUndoCodes\x12H\n" +
-	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\":\n" +
+	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\x127\n" +
+	"\theartbeat\x18\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\theartbeat\":\n" +
 	"\vStatusCodes\x12+\n" +
 	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes\"\x96\x06\n" +
 	"\fPayloadField\x12\x1a\n" +
@@ -993,23 +1006,24 @@ var file_amends_v1_annotations_proto_depIdxs = []int32{
 	0,  // 4: amends.v1.StepOptions.already_done_codes:type_name -> amends.v1.StatusCode
 	7,  // 5: amends.v1.StepOptions.nothing_to_undo_codes:type_name -> amends.v1.StatusCodes
 	10, // 6: amends.v1.StepOptions.idempotency_window:type_name -> google.protobuf.Duration
-	0,  // 7: amends.v1.StatusCodes.codes:type_name -> amends.v1.StatusCode
-	3,  // 8: amends.v1.PayloadField.default_kind:type_name -> amends.v1.PayloadField.Default
-	9,  // 9: amends.v1.PayloadField.value:type_name -> amends.v1.PayloadValue
-	9,  // 10: amends.v1.PayloadField.key:type_name -> amends.v1.PayloadValue
-	4,  // 11: amends.v1.PayloadField.validator:type_name -> amends.v1.PayloadField.Validator
-	5,  // 12: amends.v1.PayloadValue.format:type_name -> amends.v1.PayloadValue.Format
-	11, // 13: amends.v1.step:extendee -> google.protobuf.MethodOptions
-	12, // 14: amends.v1.payload_form:extendee -> google.protobuf.MessageOptions
-	13, // 15: amends.v1.payload_field:extendee -> google.protobuf.FieldOptions
-	6,  // 16: amends.v1.step:type_name -> amends.v1.StepOptions
-	2,  // 17: amends.v1.payload_form:type_name -> amends.v1.PayloadForm
-	8,  // 18: amends.v1.payload_field:type_name -> amends.v1.PayloadField
-	19, // [19:19] is the sub-list for method output_type
-	19, // [19:19] is the sub-list for method input_type
-	16, // [16:19] is the sub-list for extension type_name
-	13, // [13:16] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	10, // 7: amends.v1.StepOptions.heartbeat:type_name -> google.protobuf.Duration
+	0,  // 8: amends.v1.StatusCodes.codes:type_name -> amends.v1.StatusCode
+	3,  // 9: amends.v1.PayloadField.default_kind:type_name -> amends.v1.PayloadField.Default
+	9,  // 10: amends.v1.PayloadField.value:type_name -> amends.v1.PayloadValue
+	9,  // 11: amends.v1.PayloadField.key:type_name -> amends.v1.PayloadValue
+	4,  // 12: amends.v1.PayloadField.validator:type_name -> amends.v1.PayloadField.Validator
+	5,  // 13: amends.v1.PayloadValue.format:type_name -> amends.v1.PayloadValue.Format
+	11, // 14: amends.v1.step:extendee -> google.protobuf.MethodOptions
+	12, // 15: amends.v1.payload_form:extendee -> google.protobuf.MessageOptions
+	13, // 16: amends.v1.payload_field:extendee -> google.protobuf.FieldOptions
+	6,  // 17: amends.v1.step:type_name -> amends.v1.StepOptions
+	2,  // 18: amends.v1.payload_form:type_name -> amends.v1.PayloadForm
+	8,  // 19: amends.v1.payload_field:type_name -> amends.v1.PayloadField
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	17, // [17:20] is the sub-list for extension type_name
+	14, // [14:17] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_amends_v1_annotations_proto_init() }
