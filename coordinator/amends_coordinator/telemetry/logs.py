@@ -18,6 +18,7 @@ from amends_coordinator.core.assumptions import explain_assumptions
 from amends_coordinator.core.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.guards import lost_fields
+from amends_coordinator.core.model.saga import POLLING
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
@@ -154,9 +155,9 @@ class LogTelemetry:
         )
 
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: AttemptResult) -> None:
-        """Warn once a minute per method, however many sagas are waiting."""
+        """Warn once a minute per method, however many sagas are waiting. A poll must not use up that warning."""
         method = saga.plan.by_name[step].call(direction).method
-        if not self._is_first_in_a_minute(method):
+        if answer.reason == POLLING or not self._is_first_in_a_minute(method):
             return
         self._log.warning(
             names.CALL_NOT_SENT,

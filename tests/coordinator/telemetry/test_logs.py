@@ -14,9 +14,10 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
+from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import IndexedIntents
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.saga import POLLING, IndexedIntents
+from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.telemetry.logs import LogTelemetry, configure
 from tests.support.api.samples import NOW, compiled_errand, failed_saga
 
@@ -81,6 +82,18 @@ def emit_all_events(telemetry: LogTelemetry, saga: Saga) -> None:
 
 def lines(out: io.StringIO) -> list[dict[str, object]]:
     return [json.loads(line) for line in out.getvalue().splitlines()]
+
+
+def test_a_poll_gets_no_warning_and_hides_none(saga: Saga, out: io.StringIO) -> None:
+    configure(level="info", form="json", stream=out)
+    telemetry = LogTelemetry()
+    poll = AttemptResult(outcome=Outcome.NOT_SENT, message="not yet", reason=POLLING)
+    outage = AttemptResult(outcome=Outcome.NOT_SENT, message="no connection")
+
+    for answer in (poll, outage):
+        telemetry.call_not_sent(saga, *saga.intents[0].key, answer)
+
+    assert [line["error"] for line in lines(out)] == ["no connection"]
 
 
 def test_info_logs_outcomes_and_dead_letters_only(saga: Saga, out: io.StringIO) -> None:
