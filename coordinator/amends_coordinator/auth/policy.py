@@ -240,6 +240,7 @@ _BY_SERVICE = {
         "RunSagaNow": OPERATE,
         "TerminateSaga": OPERATE,
         "RerunSaga": OPERATE,
+        "PurgeSaga": OPERATE,
         "PlaceHold": OPERATE,
         "ReleaseHold": OPERATE,
         "ListHolds": VIEW,
@@ -260,7 +261,7 @@ POLICIES: Mapping[str, Policy] = {
 WITHOUT_PAYLOADS = frozenset({
     "RegisterParticipant", "DeregisterParticipant", "ListParticipants", "ListIncompatibilities", "PlaceHold",
     "ReleaseHold", "ListHolds", "ListAuditEntries", "ListNodes", "GetSagaStatistics", "GetQueueStatistics", "GetCaller",
-    "RerunSaga", "EndRun", "ServerReflectionInfo",
+    "RerunSaga", "PurgeSaga", "EndRun", "ServerReflectionInfo",
 })  # fmt: skip
 """The methods that have nothing to reveal. Any other gets an audit entry when an operator asks it to."""
 

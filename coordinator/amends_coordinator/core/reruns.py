@@ -79,7 +79,7 @@ def saga_problem(saga: Saga, *, is_purged: bool) -> str:
     elif saga.state is not SagaState.COMPENSATED:
         problem = f"it is {saga.state}, not COMPENSATED"
     elif is_purged:
-        problem = "retention has purged its input"
+        problem = "its input has been purged"
     elif saga.attention_required:
         problem = "it has an open dead letter; retry or resolve that first"
     elif not saga.finished:

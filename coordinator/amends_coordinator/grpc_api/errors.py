@@ -296,6 +296,7 @@ REFUSALS: Mapping[Refusal, Rule] = {
     Refusal.STEP_NOT_ANNOUNCED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_STEP_NOT_ANNOUNCED, _refused_command),
     Refusal.NOT_CLIENT_DRIVEN: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_NOT_CLIENT_DRIVEN, _refused_command),
     Refusal.CHILD_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_CHILD_REFUSED, _refused_command),
+    Refusal.PURGE_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_PURGE_REFUSED, _refused_command),
     Refusal.RERUN_REFUSED: Rule(_PRECONDITION, ErrorReason.ERROR_REASON_RERUN_REFUSED, _refused_command),
 }
 

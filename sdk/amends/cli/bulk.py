@@ -1,16 +1,44 @@
-"""Runs a bulk command with a progress bar, and reports what it left undone."""
+"""What the bulk commands share: their options, a progress bar, and the report of what they left undone."""
 
 import sys
+from collections.abc import Sequence
+from typing import Annotated
 
 import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
+from amends._client.filters import Kind, filter_names, option_name
 from amends._operator.bulk import BulkProgress, PacedRun
-from amends._shared.formats import LONGEST_ERROR, cut
+from amends._operator.errors import USAGE, CommandError
+from amends._shared.formats import LONGEST_ERROR, cut, some_of
+from amends._shared.inputs import clean
 from amends.cli.connection import ADVICE
+from amends.cli.options import trimmed
 from amends.cli.render.show import console
+from amends.v1.saga_service_pb2 import ListSagasRequest
 
 REFUSALS_SHOWN = 20
+SHOWN_IDS = 50
+
+IdOrFilters = Annotated[
+    str | None, typer.Argument(metavar="ID", callback=trimmed, help="The saga's id, in place of filters.")
+]
+Rate = Annotated[float, typer.Option(metavar="N", help="Maximum number of sagas per second.")]
+
+
+def require_id_or_filters(context: typer.Context, saga_id: str | None, filters: ListSagasRequest) -> None:
+    # These filters match everything when empty, which an unset shell variable must not cause.
+    for name in filter_names(Kind.TEXT, Kind.TIME, Kind.DURATION):
+        source = context.get_parameter_source(name)
+        if source is not None and source.name == "COMMANDLINE" and not clean(context.params[name]):
+            raise CommandError(f"Invalid {option_name(name)}: the value is empty.", exit_code=USAGE)
+
+    if bool(filters.ByteSize()) == (saga_id is not None):
+        raise CommandError("Give either a saga's id or filters, such as --definition and --since.", exit_code=USAGE)
+
+
+def names_of(saga_ids: Sequence[str]) -> str:
+    return some_of([cut(saga_id, 128) for saga_id in saga_ids], SHOWN_IDS)
 
 
 async def apply_and_report(

@@ -145,6 +145,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """FAILED_PRECONDITION: A saga function's child would nest too deeply, exceed the limit on descendants, or take locks
     while an ancestor that waits for it has some. The step was not recorded. Example: endless recursion.
     """
+    ERROR_REASON_PURGE_REFUSED: _ErrorReason.ValueType  # 41
+    """FAILED_PRECONDITION: The saga cannot be purged yet, and the message says why. Example: it has not ended."""
     ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
     """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
@@ -282,6 +284,8 @@ ERROR_REASON_CHILD_REFUSED: ErrorReason.ValueType  # 40
 """FAILED_PRECONDITION: A saga function's child would nest too deeply, exceed the limit on descendants, or take locks
 while an ancestor that waits for it has some. The step was not recorded. Example: endless recursion.
 """
+ERROR_REASON_PURGE_REFUSED: ErrorReason.ValueType  # 41
+"""FAILED_PRECONDITION: The saga cannot be purged yet, and the message says why. Example: it has not ended."""
 ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51

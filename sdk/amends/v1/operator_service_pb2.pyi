@@ -569,6 +569,64 @@ class RerunSagaResponse(_message.Message):
 Global___RerunSagaResponse: _TypeAlias = RerunSagaResponse  # noqa: Y015
 
 @_typing.final
+class PurgeSagaRequest(_message.Message):
+    """Request of `PurgeSaga`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The saga's id. Required."""
+    reason: _builtins.str
+    """The reason for the audit log, which keeps it. At most 512 bytes. Required."""
+    claimed_actor: _builtins.str
+    """See `RetryDeadLetterRequest.claimed_actor`."""
+    validate_only: _builtins.bool
+    """Make every check and return the same response, but write nothing. Default: false."""
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "saga_id", b"saga_id", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeSagaRequest: _TypeAlias = PurgeSagaRequest  # noqa: Y015
+
+@_typing.final
+class PurgeSagaResponse(_message.Message):
+    """Response of `PurgeSaga`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PURGED_FIELD_NUMBER: _builtins.int
+    purged: _builtins.bool
+    """True if this request purged the saga, or with `validate_only` would. False if it was purged already, in which case
+    no audit entry is written.
+    """
+    def __init__(
+        self,
+        *,
+        purged: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["purged", b"purged"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeSagaResponse: _TypeAlias = PurgeSagaResponse  # noqa: Y015
+
+@_typing.final
 class Hold(_message.Message):
     """A pause of actions, compensations and lookups, identified by its scope and target. A held call spends no retry
     budget, and its intent's `last_error` starts with "on hold". Saga timeouts keep running.

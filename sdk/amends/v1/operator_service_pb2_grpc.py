@@ -70,6 +70,11 @@ class OperatorServiceStub(object):
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaResponse.FromString,
                 _registered_method=True)
+        self.PurgeSaga = channel.unary_unary(
+                '/amends.v1.OperatorService/PurgeSaga',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaResponse.FromString,
+                _registered_method=True)
         self.PlaceHold = channel.unary_unary(
                 '/amends.v1.OperatorService/PlaceHold',
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldRequest.SerializeToString,
@@ -180,6 +185,15 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PurgeSaga(self, request, context):
+        """Erases an ended saga's payloads, labels and calls now, as retention would later. Its id stays reserved. Its children
+        and its rerun hold copies, and need requests of their own. Safe to retry. Fails with `PURGE_REFUSED`, whose message
+        gives the reason.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PlaceHold(self, request, context):
         """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
         interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
@@ -270,6 +284,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.RerunSaga,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.RerunSagaResponse.SerializeToString,
+            ),
+            'PurgeSaga': grpc.unary_unary_rpc_method_handler(
+                    servicer.PurgeSaga,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaResponse.SerializeToString,
             ),
             'PlaceHold': grpc.unary_unary_rpc_method_handler(
                     servicer.PlaceHold,
@@ -480,6 +499,33 @@ class OperatorService(object):
             '/amends.v1.OperatorService/RerunSaga',
             amends_dot_v1_dot_operator__service__pb2.RerunSagaRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.RerunSagaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PurgeSaga(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/PurgeSaga',
+            amends_dot_v1_dot_operator__service__pb2.PurgeSagaRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.PurgeSagaResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,6 +56,11 @@ class OperatorServiceStub:
     does not change otherwise. Safe to retry: a saga has at most one rerun. Fails with `RERUN_REFUSED`, whose message
     gives the reason, or with `NODE_TOO_OLD`.
     """
+    PurgeSaga: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.PurgeSagaRequest, _operator_service_pb2.PurgeSagaResponse]
+    """Erases an ended saga's payloads, labels and calls now, as retention would later. Its id stays reserved. Its children
+    and its rerun hold copies, and need requests of their own. Safe to retry. Fails with `PURGE_REFUSED`, whose message
+    gives the reason.
+    """
     PlaceHold: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.PlaceHoldRequest, _operator_service_pb2.PlaceHoldResponse]
     """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
     interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
@@ -154,6 +159,17 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         """Starts a new saga with the input, labels and metadata of a `COMPENSATED` one. The original gets an audit entry, and
         does not change otherwise. Safe to retry: a saga has at most one rerun. Fails with `RERUN_REFUSED`, whose message
         gives the reason, or with `NODE_TOO_OLD`.
+        """
+
+    @_abc_1.abstractmethod
+    def PurgeSaga(
+        self,
+        request: _operator_service_pb2.PurgeSagaRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.PurgeSagaRequest, _abc.Awaitable[_operator_service_pb2.PurgeSagaResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.PurgeSagaResponse]:
+        """Erases an ended saga's payloads, labels and calls now, as retention would later. Its id stays reserved. Its children
+        and its rerun hold copies, and need requests of their own. Safe to retry. Fails with `PURGE_REFUSED`, whose message
+        gives the reason.
         """
 
     @_abc_1.abstractmethod

@@ -33,7 +33,7 @@ pytestmark = pytest.mark.security
 EMPTY = Any(type_url="/google.protobuf.Empty")
 CHANGES = {
     "RegisterSagaDefinition", "RegisterParticipant", "DeregisterParticipant", "AbortSaga", "SignalSaga", "RunSagaNow",
-    "TerminateSaga", "RetryDeadLetter", "ResolveDeadLetter", "PlaceHold", "ReleaseHold", "RerunSaga",
+    "TerminateSaga", "RetryDeadLetter", "ResolveDeadLetter", "PlaceHold", "ReleaseHold", "RerunSaga", "PurgeSaga",
 }  # fmt: skip
 RESULTS = {"StartSaga", "WaitSaga", "OpenSaga", "ExecuteStep", "AnnounceStep", "ReportStep", "CommitSaga"}
 UNPRIVILEGED = {
@@ -90,6 +90,7 @@ async def test_every_change_records_its_principal(site):
         await settle_dead_letters(teams)
         await b.start("b-order", order("nowhere"), saga_id="b-5", wait_s=20)
         await operator.RerunSaga(operator_pb.RerunSagaRequest(saga_id="b-5", reason="test"))
+        await operator.PurgeSaga(operator_pb.PurgeSagaRequest(saga_id="b-5", reason="test"))
         await b.registry.DeregisterParticipant(DeregisterParticipantRequest(name="b-pay", instance_id="i1"))
         static = {"name": "bank", "services": [PAY], "connection": {"target": teams.b_server.address}}
         await teams["operator"].registry.RegisterParticipant(

@@ -280,7 +280,7 @@ def test_saga_without_intents_has_no_timeline(api: SagaApi, runner: CliRunner) -
     done = runner.invoke(app, ["saga", "get", "order-7", "--coordinator", api.address])
     assert done.stdout.splitlines() == [
         "order-7  order  COMMITTED",
-        "└── purged: payloads and calls were removed by retention",
+        "└── purged: payloads and calls were removed",
     ]
 
 

@@ -138,7 +138,7 @@ def test_purged_saga(monkeypatch: pytest.MonkeyPatch) -> None:
     assert drawn(saga).splitlines() == [
         "order-1  order  COMPENSATED",
         "├── failure: the saga as a whole  CARD_DECLINED",
-        "└── purged: payloads and calls were removed by retention",
+        "└── purged: payloads and calls were removed",
     ]
 
 

@@ -285,7 +285,7 @@ async def test_purged_saga_keeps_its_outcome(client: SagaClient, coordinator: Fa
     handle = await client.start(whole_saga(), PlanTrip(), saga_id="trip-1")
     await coordinator.end(ended(State.STATE_COMMITTED, purged=True))
     for observed in (handle.wait, handle.result):
-        with pytest.raises(OutputPurgedError, match=r"saga 'trip-1' committed, but retention has removed") as caught:
+        with pytest.raises(OutputPurgedError, match=r"saga 'trip-1' committed, but a purge has removed") as caught:
             await observed()
         assert caught.value.end == Committed("trip-1", None, purged=True)
 

@@ -28,6 +28,7 @@ from amends_coordinator.grpc_api.mapping import (
 )
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
 from amends_coordinator.grpc_api.response_size import fitting_page
+from amends_coordinator.grpc_api.servicers.purging import purge_saga
 from amends_coordinator.grpc_api.servicers.rerunning import RerunHandler
 from amends_coordinator.grpc_api.servicers.statistics import saga_statistics
 from amends_coordinator.grpc_api.validation import (
@@ -162,6 +163,14 @@ class OperatorService:
         checks.version("definition_version", request.definition_version)
         checks.raise_if_any()
         return await self._reruns.rerun(await self._saga(saga_id), request, actor)
+
+    async def PurgeSaga(self, request: pb.PurgeSagaRequest, context: Context) -> pb.PurgeSagaResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        actor = command_actor(checks, request, context)
+        checks.raise_if_any()
+        purged = await purge_saga(self._ledger, self._commands, saga_id, actor, validate_only=request.validate_only)
+        return pb.PurgeSagaResponse(purged=purged)
 
     async def PlaceHold(self, request: pb.PlaceHoldRequest, context: Context) -> pb.PlaceHoldResponse:
         checks = Checks()

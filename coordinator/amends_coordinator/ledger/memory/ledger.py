@@ -60,7 +60,15 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, NodeId, SagaId, StepName
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Failure, Intent, Saga
-    from amends_coordinator.ports.ledger import Claimed, ClaimQuota, InstanceRow, NewSaga, ParticipantRow, Write
+    from amends_coordinator.ports.ledger import (
+        AuditEntry,
+        Claimed,
+        ClaimQuota,
+        InstanceRow,
+        NewSaga,
+        ParticipantRow,
+        Write,
+    )
     from amends_coordinator.ports.ledger.filters import Position, SagaFilter
     from amends_coordinator.ports.ledger.queues import QueueStates
 
@@ -304,11 +312,16 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
         )
 
         for _, saga_id in purgeable[:limit]:
-            record = self.store.records[saga_id]
-            record.stored = purged(record)
-            record.write_number = None
-            record.participants = frozenset()
+            _purge(self.store.records[saga_id])
         return len(purgeable[:limit])
+
+    async def purge_saga(self, saga_id: SagaId, audit: AuditEntry) -> bool:
+        await self._writing()
+        record = self.store.records.get(saga_id)
+        if record is not None and _is_purgeable(record.stored) and not self.store.is_restoring:
+            _purge(record)
+            self.store.audit[audit.id] = audit
+        return audit.id in self.store.audit
 
     async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
         await self._reading()
@@ -610,6 +623,12 @@ def _is_new_and_overdue(record: Record, now: Instant) -> bool:
 def _is_purgeable(stored: StoredSaga) -> bool:
     saga = stored.saga
     return stored.purged is None and saga.finished and not saga.attention_required
+
+
+def _purge(record: Record) -> None:
+    record.stored = purged(record)
+    record.write_number = None
+    record.participants = frozenset()
 
 
 def _has_expired(record: Record | None, written_before: Instant) -> bool:

@@ -495,6 +495,11 @@ class SqlLedger:
             lambda connection: 0 if holds.is_restoring(connection) else purge(connection)
         )
 
+    async def purge_saga(self, saga_id: SagaId, audit: AuditEntry) -> bool:
+        return await self._opened().writer.run(
+            lambda connection: not holds.is_restoring(connection) and tasks.purge_saga(connection, saga_id, audit)
+        )
+
     async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
         find = partial(expiry.find_expired, written_before=written_before, after=after, limit=limit)
         return await self._opened().pool.run(find)

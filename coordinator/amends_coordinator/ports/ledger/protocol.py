@@ -272,6 +272,13 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """
         ...
 
+    async def purge_saga(self, saga_id: SagaId, audit: AuditEntry) -> bool:
+        """Purge one saga of any age, and write `audit` in the same transaction. Safe to repeat with the same entry.
+
+        Return False and write nothing if the saga is missing or purged already, or if `purge` would skip it.
+        """
+        ...
+
     async def find_expired(self, *, written_before: Instant, after: Instant, limit: int) -> ExpiredPage | None:
         """Find the families that retention may delete, or return None if no saga is left to look at.
 

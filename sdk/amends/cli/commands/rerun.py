@@ -7,19 +7,18 @@ from typing import Annotated
 
 import typer
 
-from amends._client.filters import NO_STEP, Kind, filter_names, option_name
+from amends._client.filters import NO_STEP
 from amends._operator.bulk import DEFAULT_RATE_PER_S
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.reruns import BulkRerun, require_chosen_version, why_unwanted
-from amends._shared.formats import cut, some_of
+from amends._shared.formats import cut
 from amends._shared.inputs import clean
-from amends.cli.bulk import apply_and_report
+from amends.cli.bulk import IdOrFilters, Rate, apply_and_report, names_of, require_id_or_filters
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
-from amends.cli.options import Reason, login_name, trimmed, with_filters
+from amends.cli.options import Reason, login_name, with_filters
 from amends.v1.operator_service_pb2 import RerunSagaRequest
 from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest
 
-SHOWN_IDS = 50
 VERSION_ADVICE = "Choose another version with --use-version. `amends definition list` shows them."
 
 
@@ -28,12 +27,10 @@ def rerun(  # noqa: PLR0913 - each is an option of the command
     filters: ListSagasRequest,
     *,
     context: typer.Context,
-    saga_id: Annotated[
-        str | None, typer.Argument(metavar="ID", callback=trimmed, help="The saga's id, in place of filters.")
-    ] = None,
+    saga_id: IdOrFilters = None,
     reason: Reason,
     yes: Annotated[bool, typer.Option("--yes", help="Confirm a rerun by filters. Without it, nothing starts.")] = False,
-    rate: Annotated[float, typer.Option(metavar="N", help="Maximum number of sagas per second.")] = DEFAULT_RATE_PER_S,
+    rate: Rate = DEFAULT_RATE_PER_S,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check each saga, and start nothing.")] = False,
     allow_unproven: Annotated[
         bool, typer.Option("--allow-unproven", help="Rerun unproven sagas: you have checked that no effect remains.")
@@ -54,17 +51,14 @@ def rerun(  # noqa: PLR0913 - each is an option of the command
 
     Reruns that share a lock start one after the other. If a saga is refused, the command says why and exits with 1.
     """
-    _reject_empty_filters(context)
-    has_filters = bool(filters.ByteSize())
-    if has_filters == (saga_id is not None):
-        raise CommandError("Give either a saga's id or filters, such as --definition and --since.", exit_code=USAGE)
+    require_id_or_filters(context, saga_id, filters)
     if use_version is not None and not clean(use_version):
         raise CommandError("Invalid --use-version: the value is empty.", exit_code=USAGE)
 
     command = RerunSagaRequest(
         reason=reason,
         claimed_actor=login_name(),
-        validate_only=dry_run or (has_filters and not yes),
+        validate_only=dry_run or (saga_id is None and not yes),
         allow_unproven=allow_unproven,
         definition_version=clean(use_version or "").lower(),
     )
@@ -78,14 +72,6 @@ def rerun(  # noqa: PLR0913 - each is an option of the command
     if not (yes or dry_run):
         raise CommandError("A rerun repeats each saga's steps. Check the counts, then add --yes.", exit_code=USAGE)
     raise typer.Exit(1 if has_refusals else 0)
-
-
-def _reject_empty_filters(context: typer.Context) -> None:
-    """These filters match everything when empty, which an unset shell variable must not cause."""
-    for name in filter_names(Kind.TEXT, Kind.TIME, Kind.DURATION):
-        source = context.get_parameter_source(name)
-        if source is not None and source.name == "COMMANDLINE" and not clean(context.params[name]):
-            raise CommandError(f"Invalid {option_name(name)}: the value is empty.", exit_code=USAGE)
 
 
 def _rerun_one(coordinator: str, command: RerunSagaRequest) -> None:
@@ -142,8 +128,7 @@ async def _rerun_matching(
             place = "" if cause.step == NO_STEP else f" at {cut(cause.step)}"
             typer.echo(f"{count:>5} of {cut(cause.definition)}, {cut(cause.reason)}{place}")
         for kind, saga_ids in run.left_out.items():
-            names = some_of([cut(saga_id, 128) for saga_id in saga_ids], SHOWN_IDS)
-            typer.echo(f"{len(saga_ids):>5} left out: {cut(kind)} ({names})")
+            typer.echo(f"{len(saga_ids):>5} left out: {cut(kind)} ({names_of(saga_ids)})")
         for (definition, version), count in run.versions.items():
             typer.echo(f"{count:>5} with {_version_name(definition, version)}")
         _warn(sorted(run.warnings), run.version_warnings)

@@ -16,6 +16,7 @@ from amends._operator.labels import is_sleep
 from amends._operator.payloads import SagaEncoder, dump_json, pack_payload, payload_json, pool_of, read_payload
 from amends._shared.formats import cut, instant
 from amends._shared.payloads.rules import BOX, payload_form
+from amends.cli.commands.purge import purge
 from amends.cli.commands.rerun import rerun
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
@@ -344,6 +345,7 @@ def terminate(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAUL
 
 
 saga_commands.command()(rerun)
+saga_commands.command()(purge)
 
 
 def _report(saga: Saga, result: str) -> None:

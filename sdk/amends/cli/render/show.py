@@ -304,7 +304,7 @@ def _notes(saga: Saga) -> Iterator[Text]:
     if saga.point_of_no_return_passed and not (saga.pivot_open or saga.HasField("end_time")):
         yield Text("past the point of no return")
     if saga.purged:
-        yield Text("purged: payloads and calls were removed by retention", QUIET)
+        yield Text("purged: payloads and calls were removed", QUIET)
     yield from _key_values(saga)
 
 

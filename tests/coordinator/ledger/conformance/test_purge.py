@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
 from types import MappingProxyType
 
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.auth.audit import audit_entry
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.saga import NO_INTENTS, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.ports.ledger import InputHash, Ledger, NodeFencedError, StoredSaga
+from amends_coordinator.ports.ledger import AuditEntry, InputHash, Ledger, NodeFencedError, StoredSaga
 from tests.support.ledger.sagas import NODE, after, full, new, saga, stored, succeeded, write
 from tests.support.ledger.storage import LedgerStorage, opened
 
@@ -119,6 +121,49 @@ async def test_only_old_finished_sagas_are_purged(ledger: Ledger) -> None:
     assert await ledger.purge(ended_before=after(10), limit=10) == 1
     assert await is_purged(ledger, "old")
     assert not any([await is_purged(ledger, value.id) for value in kept])
+
+
+def audit_of(saga_id: str, entry_id: str = "entry-1") -> AuditEntry:
+    entry = audit_entry("PurgeSaga", "operator", LATER)
+    return dataclasses.replace(entry, id=entry_id, saga_id=SagaId(saga_id))
+
+
+async def audited_ids(ledger: Ledger) -> list[str]:
+    page = await ledger.list_audit_entries(None, limit=10, before=None)
+    return [entry.id for entry in page.entries]
+
+
+async def test_one_saga_is_purged_as_retention_would_and_audited_once(ledger: Ledger) -> None:
+    for saga_id in ("by-operator", "by-retention"):
+        await put(ledger, ended(saga_id, time=after(9)))
+    saga_id = SagaId("by-operator")
+
+    assert await ledger.purge_saga(saga_id, audit_of(saga_id))
+    assert await ledger.purge_saga(saga_id, audit_of(saga_id)), "a repeat after a lost commit finds its entry"
+    assert not await ledger.purge_saga(saga_id, audit_of(saga_id, "entry-2"))
+    assert await audited_ids(ledger) == ["entry-1"]
+
+    assert await ledger.purge(ended_before=LATER, limit=10) == 1
+    by_retention = await ledger.load(SagaId("by-retention"))
+    assert by_retention is not None
+    assert await ledger.load(saga_id) == replace(by_retention, saga=replace(by_retention.saga, id=saga_id))
+
+
+async def test_a_saga_with_work_left_is_not_purged_by_its_id(ledger: Ledger) -> None:
+    open_letter = replace(full("attention").dead_letters[0], closed_time=None)
+    kept = (
+        saga("runs"),
+        replace(ended("attention", time=after(1)), dead_letters=(open_letter,)),
+        replace(ended("apologises", time=after(1), state=SagaState.COMPENSATED), due_time=after(2)),
+    )
+
+    for value in kept:
+        await put(ledger, value)
+        assert not await ledger.purge_saga(value.id, audit_of(value.id))
+        assert not await is_purged(ledger, value.id)
+
+    assert not await ledger.purge_saga(SagaId("missing"), audit_of("missing"))
+    assert await audited_ids(ledger) == []
 
 
 async def test_purge_takes_oldest_first(ledger: Ledger) -> None:

@@ -36,7 +36,7 @@ from amends_coordinator.ledger.sql.encode import clean
 from amends_coordinator.ledger.sql.membership import IS_SUSPECT, IS_UNFENCED, IS_UNOWNED, update_sagas
 from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ledger.sql.write import locks
-from amends_coordinator.ledger.sql.write.commands import put_dead_letter, record_audit
+from amends_coordinator.ledger.sql.write.commands import is_audited, put_audit, put_dead_letter, record_audit
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, OPERATOR, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.ledger.sql.dialect import SqlDialect
-    from amends_coordinator.ports.ledger import ClaimQuota, InstanceRow, ParticipantRow
+    from amends_coordinator.ports.ledger import AuditEntry, ClaimQuota, InstanceRow, ParticipantRow
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 MARKED_PER_CLAIM = 1_000
@@ -294,9 +294,24 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
         .with_for_update(key_share=True, skip_locked=True)
     )
     ids = sizes.one_batch(connection, connection.execute(purgeable).scalars().all())
-    if not ids:
-        return 0
+    if ids:
+        _erase_payloads(connection, ids)
+    return len(ids)
 
+
+def purge_saga(connection: Connection, saga_id: SagaId, audit: AuditEntry) -> bool:
+    saga = schema.saga
+    purgeable = select(saga.c.id).where(saga.c.id == saga_id, text(schema.UNPURGED))
+    if connection.execute(purgeable.with_for_update(key_share=True, skip_locked=True)).first() is None:
+        return is_audited(connection, audit)
+
+    _erase_payloads(connection, [saga_id])
+    put_audit(connection, audit)
+    return True
+
+
+def _erase_payloads(connection: Connection, ids: Sequence[SagaId]) -> None:
+    saga = schema.saga
     for table in (schema.intent, schema.saga_step, schema.saga_label, schema.saga_participant, schema.large_saga):
         connection.execute(delete(table).where(table.c.saga_id.in_(ids)))
 
@@ -316,7 +331,6 @@ def purge(connection: Connection, *, ended_before: Instant, limit: int) -> int:
     }
     connection.execute(update(saga).where(saga.c.id.in_(ids)).values(row))
     _erase_statuses(connection, ids)
-    return len(ids)
 
 
 def _erase_statuses(connection: Connection, ids: Sequence[SagaId]) -> None:

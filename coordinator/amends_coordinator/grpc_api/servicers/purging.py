@@ -1,0 +1,64 @@
+"""Handles `PurgeSaga`, which does for one saga what retention would do later."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.grpc_api.errors import SagaNotFoundError
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.model.ids import SagaId
+    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.ports.engine import Actor, SagaCommands
+    from amends_coordinator.ports.ledger import Ledger
+
+
+async def purge_saga(
+    ledger: Ledger, commands: SagaCommands, saga_id: SagaId, actor: Actor, *, validate_only: bool
+) -> bool:
+    """Return whether this request has purged the saga, or would. Safe to cancel and to repeat."""
+    if not await _needs_purge(ledger, saga_id):
+        return False
+    if validate_only or await commands.purge(saga_id, actor):
+        return True
+
+    # The ledger checks again under the row's lock. Retention may have come first, or a late report's dead letter.
+    if await _needs_purge(ledger, saga_id):
+        raise _refusal(saga_id, "it has just changed; try again")
+    return False
+
+
+async def _needs_purge(ledger: Ledger, saga_id: SagaId) -> bool:
+    """Return False if the saga is purged already, and raise an error if it cannot be purged now."""
+    stored = await ledger.load_steps(saga_id, ())
+    if stored is None:
+        raise SagaNotFoundError(saga_id)
+    if stored.purged is not None:
+        return False
+    if problem := await _problem(ledger, stored.saga):
+        raise _refusal(saga_id, problem)
+    return True
+
+
+async def _problem(ledger: Ledger, saga: Saga) -> str:
+    if saga.attention_required:
+        return "it has an open dead letter; retry or resolve that first"
+    if not saga.state.ended:
+        return f"it is {saga.state}; try again when it has ended"
+    if not saga.finished:
+        return "it still has work to do, such as an on_compensated step; try again later"
+
+    # A parent that repeats its call after a crash would take a purged child's empty output for the real one.
+    link = saga.links and saga.links.parent
+    parent = await ledger.load_steps(link.saga_id, ()) if link and link.is_awaited else None
+    if parent is not None and not parent.saga.finished:
+        return f"its parent {parent.saga.id} has not finished, and may still read its outcome"
+
+    if any(hold.after_restore for hold in await ledger.list_holds()):
+        return "the ledger is held after a restore; release that hold first"
+    return ""
+
+
+def _refusal(saga_id: SagaId, problem: str) -> CommandRefusedError:
+    return CommandRefusedError(Refusal.PURGE_REFUSED, f"saga {saga_id} cannot be purged: {problem}")
