@@ -6,7 +6,8 @@ ended. So the coordinator can wait for a handler to stop, which it cannot do for
 1. A rollback waits for an attempt that reports, instead of cancelling it after the grace period.
 2. An attempt may end without a word from its handler: the call breaks, times out or is cancelled, or its node is gone.
    The attempt is then *stopping*. Its end is recorded, but it stays in flight for one more heartbeat. A live handler
-   stops meanwhile, so neither a retry nor a compensation overlaps it.
+   stops meanwhile, so neither a retry nor a compensation overlaps it. A termination parks the attempt at once, so
+   an operator's commands are refused for that heartbeat instead.
 3. An attempt that has moved the checkpoint, or has stopped on request, costs no budget.
 4. Without a barrier, a rollback is proven only if each unknown attempt has said that it stopped. A handler that hangs
    may wake up, and do one more piece of work.
@@ -16,6 +17,7 @@ The engine asks for the reports, and ends an attempt that is silent: see `calls.
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -75,6 +77,17 @@ def record_end(draft: Draft, step: StepPlan, call: Intent, answer: AttemptResult
         return draft.put(call, unsettled=True) if guards.has_done_part(call) else call
     # A rollback drops a step that has nothing to undo before the usual rules record its doubt.
     return draft.put(call, unsettled=True) if step.kind is StepKind.READ_ONLY else call
+
+
+def let_stop(draft: Draft, call: Intent, answer: AttemptResult) -> None:
+    """Close an attempt whose handler may still be working. A later event settles it.
+
+    That event knows nothing of a pause of this node. So an attempt that a pause has interrupted is recorded like one
+    that has lost its node, and costs no budget (S12).
+    """
+    if draft.at.interrupted:
+        answer = dataclasses.replace(answer, status_code="")
+    draft.close_attempt(call, answer)
 
 
 def close_orphan(draft: Draft, call: Intent, answer: AttemptResult, lease_left_us: Mapping[NodeId, int]) -> None:

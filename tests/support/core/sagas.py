@@ -26,8 +26,9 @@ DEFINITION = StoredDefinition(name="other", version=DefinitionVersion("1" * 16),
 """The definition of every child and dead letter handler. The core never reads it."""
 
 
-def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0) -> EventContext:
-    return EventContext(Instant(round(seconds * SECOND)), NodeId(node), fraction, abort_grace_us=5 * SECOND)
+def at(seconds: float, *, node: str = "node-1", fraction: float = 0.0, interrupted: bool = False) -> EventContext:
+    now = Instant(round(seconds * SECOND))
+    return EventContext(now, NodeId(node), fraction, abort_grace_us=5 * SECOND, interrupted=interrupted)
 
 
 def retry(*, total_s: float = 10, refusals: int = 2, initial_s: float = 2, maximum_s: float = 8) -> RetryPlan:
@@ -123,6 +124,12 @@ def retriable(
     **options: Unpack[StepOptions],
 ) -> StepPlan:
     return step(name, StepKind.RETRIABLE, guarantee=guarantee, lookup=lookup, budget=budget, **options)
+
+
+def with_heartbeat(plan: StepPlan, seconds: float, *, timeout_s: float = 60) -> StepPlan:
+    """Turn a step's action into a long one."""
+    action = replace(plan.action, heartbeat_us=round(seconds * SECOND), timeout_us=round(timeout_s * SECOND))
+    return replace(plan, action=action)
 
 
 def child_call(call: CallPlan, *, detached: bool = False) -> CallPlan:

@@ -18,6 +18,9 @@ The answer of a call that is a saga is `id in use`, `invalid input`, or `child` 
 `unproven` or `purged`. With `report` in place of `child`, the child sends it, and `from=ID` names another child.
 `delivered` confirms all that the saga owes.
 
+A long step `reports`, then perhaps `checkpoint=WORD`, `heartbeat=SECONDS` or `early_stop=SECONDS`. An answer with
+`reported` carries such a report too. `adopt lease_left=SECONDS` says what is left of the first node's lease.
+
 A second passes before each event; `[12s]` before it says when it happens instead.
 """
 
@@ -55,10 +58,11 @@ from amends_coordinator.core.model.events import (
     Delivered,
     DriverFailed,
     Event,
+    Reported,
     Started,
     Woken,
 )
-from amends_coordinator.core.model.ids import DeadLetterId, SagaId, StepName
+from amends_coordinator.core.model.ids import DeadLetterId, NodeId, SagaId, StepName
 from amends_coordinator.core.model.instructions import (
     DIRECTION_OF,
     CallAction,
@@ -69,6 +73,7 @@ from amends_coordinator.core.model.instructions import (
     IgnoreLateAnswer,
 )
 from amends_coordinator.core.model.links import ChildFacts
+from amends_coordinator.core.model.reports import Progress
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import Direction, Outcome, Resolution
 from tests.support.core.sagas import SECOND, at
@@ -185,15 +190,40 @@ def _event(saga: Saga, line: str, now_s: float) -> tuple[Event, float]:
         return Started(at(now_s)) if line == "start" else _delivered(saga, now_s), now_s
     if line == "driver fails":
         return DriverFailed(at(now_s), "a fault of the coordinator's own"), now_s
-    if line == "adopt":
-        return Adopted(at(now_s, node="node-2")), now_s
+    if line.split()[0] == "adopt":
+        return _adopted(line, now_s), now_s
     if line == "wake":
         assert saga.due_time is not None, "nothing is due"
         due_s = max(now_s, saga.due_time / SECOND)
         return Woken(at(due_s)), due_s
     if binding := BINDING.fullmatch(line):
         return BindingFailed(at(now_s), StepName(binding[1]), Direction[binding[2].upper()], "no such field"), now_s
-    return _answered(saga, line, now_s), now_s
+    return _reported(saga, line, now_s) if "reports" in line.split() else _answered(saga, line, now_s), now_s
+
+
+def _adopted(line: str, now_s: float) -> Adopted:
+    _, _, left_s = line.partition(" lease_left=")
+    lease_left_us = {NodeId("node-1"): int(left_s) * SECOND} if left_s else {}
+    return Adopted(at(now_s, node="node-2"), lease_left_us=lease_left_us)
+
+
+def _reported(saga: Saga, line: str, now_s: float) -> Reported:
+    name, _, *words = line.split()
+    action = saga.intent(StepName(name), Direction.ACTION)
+    assert action is not None, f"{name} has not begun"
+    return Reported(at(now_s), *action.key, action.attempt, _progress(_options(words)))
+
+
+def _progress(options: dict[str, str]) -> Progress:
+    return Progress(
+        checkpoint=options.get("checkpoint", ""),
+        heartbeat_us=int(options.get("heartbeat", 0)) * SECOND,
+        early_stop_us=int(options.get("early_stop", 0)) * SECOND,
+    )
+
+
+def _options(words: list[str]) -> dict[str, str]:
+    return {name: value for name, _, value in (word.partition("=") for word in words)}
 
 
 def _delivered(saga: Saga, now_s: float) -> Delivered:
@@ -228,7 +258,7 @@ def answer(text: str) -> AttemptResult:
         return WITHOUT_STATUS[text]
 
     code, *rest = text.split()
-    extras = {name: value for name, _, value in (word.partition("=") for word in rest)}
+    extras = _options(rest)
     trailers = {SEALED_TRAILER: "1" if "sealed" in extras else "", EXECUTED_TRAILER: extras.get("executed", "")}
     status_code = "OK" if code == "garbage" else code
     outcome = classify(status_code, trailers, parses=code != "garbage")
@@ -243,6 +273,7 @@ def answer(text: str) -> AttemptResult:
         is_final="final" in extras,
         abort_reason=extras.get("abort"),
         retry_delay_us=int(extras["retry_in"]) * SECOND if "retry_in" in extras else None,
+        progress=_progress(extras) if "reported" in extras else None,
     )
 
 
@@ -294,6 +325,10 @@ def _row(before: Intent | None, intent: Intent) -> Iterator[str]:
         yield f"{name} {intent.state}"
     elif intent.next_attempt_time is not None and (before is None or not before.waiting):
         yield f"{name} waits until {intent.next_attempt_time / SECOND:g}s"
+    elif intent.in_flight and intent.attempts[-1].end_time is not None:
+        yield f"{name} is stopping"
+    elif intent.progress is not None and before is not None and intent.progress != before.progress:
+        yield f"{name} is at {intent.progress.checkpoint or 'its start'}"
 
 
 def _why(before: Saga, after: Saga) -> str:

@@ -26,6 +26,7 @@ from amends_coordinator.core import (
     future_times,
     guards,
     locks,
+    long_steps,
     lost_outcomes,
     outages,
     restore,
@@ -45,6 +46,8 @@ from tests.verification.model.explore.explorer import Explorer, explore
 from tests.verification.model.explore.functions.scenarios import FunctionScenario
 from tests.verification.model.explore.functions.search import explore_function
 from tests.verification.model.explore.locking import BLOCKERS
+from tests.verification.model.explore.long_steps import scenarios as long
+from tests.verification.model.explore.long_steps.search import explore_long
 from tests.verification.model.explore.overlaps import CHAIN, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import ABORTED, FAULTY
 from tests.verification.model.explore.parent_scenarios import RESTORED as RESTORED_PARENT
@@ -368,6 +371,63 @@ def test_violation_is_found_without_an_ordering_rule(
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
 
 
+def _even_if_stopping(intent, event):
+    return intent is not None and intent.in_flight and intent.attempt == event.attempt
+
+
+def _only_if_stopping(call):
+    return call.attempts[-1].end_time is not None
+
+
+def _after_the_planned_heartbeat(plan, _, end_time):
+    return end_time + plan.heartbeat_us
+
+
+def _as_if_the_lease_had_ended(draft, call, answer, lease_left_us, close=long_steps.close_orphan):
+    close(draft, call, answer, dict.fromkeys(lease_left_us, 0))
+
+
+def _forget_the_pause(draft, call, answer):
+    draft.close_attempt(call, answer)
+
+
+def _whenever_it_has_a_delay(step):
+    return step.settle_delay_us is not None
+
+
+UPDATES = replace(long.CALM, shape="O")
+LONG_RULES = (
+    (guards, "is_open", _even_if_stopping, long.CALM, "S2"),
+    (guards, "handler_may_outlive", _never, replace(long.CALM, rounds=2), "S2"),
+    (guards, "handler_may_outlive", _never, long.CALM, "S5"),
+    (guards, "stopped_time", lambda _, __, end_time: end_time, replace(long.CALM, crashes=True), "S2"),
+    (guards, "stopped_time", _after_the_planned_heartbeat, replace(long.CALM, slower=True), "S5"),
+    (guards, "rollback_awaits_stop", _only_if_stopping, long.ABORTED, "S5"),
+    (guards, "is_stopping_after_termination", _never, replace(long.OPERATED, shape="P"), "S2"),
+    (guards, "may_still_run", _never, UPDATES, "S4"),
+    (guards, "has_done_part", _never, long.CALM, "S4"),
+    (guards, "may_have_missed_part", _never, long.ABORTED, "S4"),
+    (guards, "may_settle_late", _whenever_it_has_a_delay, replace(long.CALM, lookup=True, settle=True), "S4"),
+    (long_steps, "costs_no_budget", _never, long.CALM, "S12"),
+    (long_steps, "costs_no_budget", _always, long.CALM, "L1"),
+    (long_steps, "record_report", _keep_the_attempt, long.CALM, "L1"),
+    (long_steps, "let_stop", _forget_the_pause, replace(long.CALM, clock_faults=True), "S12"),
+    (long_steps, "close_orphan", _as_if_the_lease_had_ended, replace(long.CALM, embedded=True), "S2"),
+    (decide, "_settle_stopped", _nothing, long.CALM, "L1"),
+)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "wrong", "scenario", "promise"), LONG_RULES, ids=[row[1] for row in LONG_RULES]
+)
+@pytest.mark.slow
+def test_violation_is_found_without_a_rule_of_long_steps(module, name, wrong, scenario, promise, monkeypatch) -> None:
+    """S2, S4, S5, S12, L1. `test_long_steps.py` has the control."""
+    monkeypatch.setattr(module, name, wrong)
+    broken = explore_long(scenario, max_states=60_000, wanted=promise).broken
+    assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
+
+
 def _in_any_rollback(saga, _):
     return saga.state in guards.ROLLING_BACK
 
@@ -553,6 +613,7 @@ FUNCTION_RULES = (
     (guards, "child_forbids_fallback", _never, FunctionScenario("try_child", 0, unproven=True), "S3"),
     (guards, "child_forbids_retry", _never, FunctionScenario("try_child", 0, unproven=True), "S4"),
     (guards, "is_undone", _always, FunctionScenario("try", 0, handles=True), "S3"),
+    (guards, "handler_may_outlive", _never, FunctionScenario("try_long", 1), "S5"),
     (guards, "client_handles_rejection", _never, FunctionScenario("try", 0), "S12"),
     (guards, "nothing_has_followed", _always, FunctionScenario("try sleep", 1, handles=True, final=True), "S2"),
     (guards, "nothing_has_followed", _never, FunctionScenario("try", 0, handles=True, final=True), "L1"),
@@ -583,7 +644,7 @@ def test_every_guard_has_a_removal_case() -> None:
         for name, value in inspect.getmembers(guards, inspect.isfunction)
         if value.__module__ == guards.__name__ and not name.startswith("_")
     }
-    rules = (*CLIENT_RULES, *RESTORE_RULES, *CHILD_RULES, *LOCK_RULES, *FUNCTION_RULES)
+    rules = (*CLIENT_RULES, *RESTORE_RULES, *LONG_RULES, *CHILD_RULES, *LOCK_RULES, *FUNCTION_RULES)
     others = {name for module, name, *_ in rules if module is guards}
     assert {row.guard for row in WITHOUT} | others == named
 

@@ -8,13 +8,15 @@ needs, and no decision may drop it.
 In some scenarios (`ARGS="--only queues"`), any call may wait for a slot or be turned away, any number of times. In
 others (`ARGS="--only locks"`), a saga may start as a waiter, and be blocked or granted its locks at any time.
 
-There are six more searches:
+There are seven more searches:
 
 * `client_driven.py`: The requests and timeouts of client-driven sagas.
 * `restored_clients.py`: A restore of each state of a client-driven saga.
 * `functions/`: A saga function whose runs may send any request, fail, or go silent, with a bounded number of faults.
   Runs list any of their waits, also after a missed outcome or through another node. Signals arrive early, late or
   twice, with or without event ids. From every state, the saga must be able to end without a further fault or an abort.
+* `long_steps/`: Steps and compensations with a heartbeat (`ARGS="--only heartbeats"`). A handler reports, lives on
+  until its next report after its call has ended, or hangs and may wake.
 * `parents.py`: Every kind of call to a child saga, against an abstract child. Starts fail before or after the insert,
   reports arrive early, late or twice, and an unrelated saga takes the id. From every state, the parent must be able to
   end without a further fault.

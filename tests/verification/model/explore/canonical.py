@@ -1,6 +1,6 @@
 """Maps equivalent sagas to one key: times are relative to now and counters saturate at their limits.
 
-Keys omit what the core never reads: messages, closed dead letters, earlier attempts and row order.
+Keys omit what the core never reads: messages, closed dead letters, most of the earlier attempts and row order.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, NodeId, SagaId, StepName
 from amends_coordinator.core.model.links import LOST_OUTCOME
 from amends_coordinator.core.model.plan import Plan, StepPlan
+from amends_coordinator.core.model.reports import STOPPED, Progress
 from amends_coordinator.core.model.saga import Attempt, DeadLetter, Failure, IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import (
     DeadLetterReason,
@@ -38,6 +39,9 @@ MAX_ATTEMPTS = 2
 
 CHILD_ID = SagaId("child")
 """Replaces the id of each call's current child, so that any other id in a decision is that of a new child."""
+
+NEW_CHECKPOINT = "new"
+"""What the attempt in flight reports when it advances. A key renames it once that attempt is over."""
 
 OPEN_STATES = frozenset({IntentState.PENDING, IntentState.UNKNOWN, IntentState.PARKED})
 
@@ -60,6 +64,21 @@ class AttemptKey(NamedTuple):
     ended: int | None
     restored: bool
     instances: tuple[str, ...]
+
+
+class EndKey(NamedTuple):
+    """How an attempt of a long step ended, if its outcome is unknown."""
+
+    has_status: bool
+    has_stopped: bool
+
+
+class LongKey(NamedTuple):
+    """`last` is set while the handler of the latest attempt may be stopping. `earlier` stands for all the others."""
+
+    progress: Progress | None
+    last: EndKey | None
+    earlier: EndKey | None
 
 
 class IntentKey(NamedTuple):
@@ -87,6 +106,7 @@ class IntentKey(NamedTuple):
     waits_for: str
     was_refused: bool
     not_found_count: int
+    long: LongKey | None
     earlier: AttemptKey | None = None
 
 
@@ -107,6 +127,16 @@ class SagaKey(NamedTuple):
     has_locks: bool
     is_blocked: bool
     has_grant_deadline: bool
+
+
+def is_stopping(call: Intent) -> bool:
+    """Whether a long step's attempt has ended, but stays in flight until its handler has stopped."""
+    return call.in_flight and call.attempts[-1].end_time is not None
+
+
+def is_sent(call: Intent) -> bool:
+    """Whether a call is in flight, and may still be answered."""
+    return call.in_flight and not is_stopping(call)
 
 
 def key_of(saga: Saga, now: int, *, turn_aways: bool = False) -> SagaKey:
@@ -199,9 +229,11 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
     window_us = call.idempotency_window_us
     total_us = call.retry.total_timeout_us
     started = 0
-    if intent.in_flight or (is_open and step.settle_delay_us is not None):
+    long = _long_key(intent, call.heartbeat_us, now) if call.heartbeat_us else None
+    has_ended_lately = long is not None and long.last is not None
+    if intent.in_flight or has_ended_lately or (is_open and step.settle_delay_us is not None):
         started = max(intent.attempt_start_time - now, -_oldest(step, intent.direction))
-    last = intent.attempts[-1] if intent.attempts and not intent.in_flight else None
+    last = intent.attempts[-1] if intent.attempts and not is_sent(intent) else None
     ended = None if last is None or last.end_time is None else 0
     if last is not None and last.end_time is not None and started:
         ended = max(last.end_time - now, -_oldest(step, intent.direction))
@@ -236,7 +268,41 @@ def _intent_key(plan: Plan, intent: Intent, now: int) -> IntentKey:
         intent.waits_for,
         is_action and is_open and _was_refused(step, intent),
         _not_found_count(step, intent),
+        long,
     )
+
+
+def _long_key(call: Intent, heartbeat_us: int, now: int) -> LongKey:
+    unknown = [attempt for attempt in call.attempts if attempt.outcome is Outcome.UNKNOWN]
+    last = None
+    if is_stopping(call) or _was_just_terminated(call, heartbeat_us, now):
+        attempt = unknown.pop()
+        last = EndKey(bool(attempt.status_code), attempt.reason == STOPPED)
+
+    have_stopped = all(attempt.reason == STOPPED for attempt in unknown)
+    earlier = EndKey(has_status=True, has_stopped=have_stopped) if unknown else None
+    return LongKey(_progress_key(call, keeps_heartbeat=last is not None), last, earlier)
+
+
+def _was_just_terminated(call: Intent, heartbeat_us: int, now: int) -> bool:
+    if call.state not in (IntentState.PARKED, IntentState.DROPPED) or not call.attempts:
+        return False
+    last = call.attempts[-1]
+    heartbeat_us = call.progress.heartbeat_us if call.has_reported else heartbeat_us
+    return last.outcome is Outcome.UNKNOWN and not last.status_code and last.end_time + heartbeat_us > now
+
+
+def _progress_key(call: Intent, *, keeps_heartbeat: bool) -> Progress | None:
+    """Only the checkpoint matters after an attempt is over."""
+    progress = call.progress
+    if progress is None:
+        return None
+    if not (call.has_reported and (call.in_flight or keeps_heartbeat)):
+        return Progress(checkpoint="old") if progress.checkpoint else None
+
+    number = min(MAX_ATTEMPTS, call.attempt)
+    has_advanced = progress.checkpoint_attempt == call.attempt
+    return replace(progress, attempt=number, checkpoint_attempt=number if has_advanced else 0)
 
 
 def _not_found_count(step: StepPlan, intent: Intent) -> int:
@@ -257,7 +323,7 @@ def _was_refused(step: StepPlan, action: Intent) -> bool:
 
 def _with_earlier(key: IntentKey, saga: Saga, now: int) -> IntentKey:
     call = saga.intent(key.step, key.direction)
-    if not call.in_flight or call.attempt == 1:
+    if not is_sent(call) or call.attempt == 1:
         return key
     back = _intent_key(saga.plan, replace(call, attempts=call.attempts[:-1], next_attempt_time=Instant(now)), now)
     return key._replace(earlier=AttemptKey(back.started, back.ended, back.restored, back.instances))
@@ -279,7 +345,8 @@ def _oldest(step: StepPlan, direction: Direction) -> int:
     """Return the age beyond which an attempt's start no longer matters. An action's is compared with a lookup's."""
     call = step.call(direction)
     longest = max(call.retry.total_timeout_us, call.timeout_us + TICK_US)
-    return longest if direction is not Direction.ACTION else 2 * longest + (step.settle_delay_us or 0)
+    oldest = longest if direction is not Direction.ACTION else 2 * longest + (step.settle_delay_us or 0)
+    return oldest + 2 * call.heartbeat_us  # a handler may have twice the heartbeat of its definition
 
 
 def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
@@ -306,6 +373,8 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
     if (earlier := key.earlier) is not None:
         times = {"start_time": earlier.started, "end_time": earlier.ended}
         attempts = (replace(attempts[0], **times, restored=earlier.restored, instances=earlier.instances), attempts[-1])
+    if key.long is not None:
+        attempts = _long_attempts(key.long, attempts[-1])
     return Intent(
         step=key.step,
         direction=key.direction,
@@ -326,9 +395,23 @@ def _intent_from(key: IntentKey, step: StepPlan) -> Intent:
         key_forced=key.key_forced,
         resolution=key.resolution,
         request=key.request,
+        progress=key.long and key.long.progress,
         created_time=Instant(key.created),
         updated_time=Instant(-1),
     )
+
+
+def _long_attempts(key: LongKey, last: Attempt) -> tuple[Attempt, ...]:
+    def unknown(end: EndKey) -> Attempt:
+        status_code = "UNKNOWN" if end.has_status else ""
+        reason = STOPPED if end.has_stopped else ""
+        end_time = last.start_time if last.end_time is None else last.end_time
+        return replace(last, end_time=end_time, outcome=Outcome.UNKNOWN, status_code=status_code, reason=reason)
+
+    earlier = () if key.earlier is None else (unknown(key.earlier),)
+    if key.last is not None:
+        return (*earlier, unknown(key.last))
+    return (*earlier, last if last.end_time is None else replace(last, outcome=Outcome.NOT_SENT))
 
 
 def _letter_from(number: int, key: LetterKey) -> DeadLetter:

@@ -26,7 +26,7 @@ from amends_coordinator.core.model.states import Direction, IntentState, Resolut
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
 from tests.verification.model.explore import inputs, locking, queueing
-from tests.verification.model.explore.canonical import CHILD_ID, OPEN_STATES, SagaKey, key_of, saga_from
+from tests.verification.model.explore.canonical import CHILD_ID, OPEN_STATES, SagaKey, is_sent, key_of, saga_from
 from tests.verification.model.explore.flow import flow_violations, ignored_signal_violations
 from tests.verification.model.explore.inputs import LONG_US, NOW, answer_times, describe, moment
 from tests.verification.model.explore.rules import Move, violations
@@ -382,7 +382,7 @@ class Graph:
         """Answers to closed or future attempts are dropped. Only a first attempt's binding can fail."""
         intent = saga.intent(step, direction)
         attempt = 0 if intent is None else intent.attempt
-        in_flight = intent is not None and intent.in_flight
+        in_flight = intent is not None and is_sent(intent)
         closed = attempt - 1 if in_flight else attempt
         numbers = [closed] if closed else []
         if self.scenario.arbitrary:
@@ -484,7 +484,7 @@ class Graph:
             undone_by_hand=frozenset(
                 self._place[i.step] for i in saga.intents if i.resolution is Resolution.UNDONE_BY_HAND
             ),
-            in_flight=tuple((self._place[i.step], i.direction) for i in saga.intents if i.in_flight),
+            in_flight=tuple((self._place[i.step], i.direction) for i in saga.intents if is_sent(i)),
             excused=tuple(_is_excused(saga, name) for name in names),
             forgettable=tuple(
                 n

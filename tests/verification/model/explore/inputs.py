@@ -31,7 +31,7 @@ from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
 from tests.verification.model.explore import locking, queueing
-from tests.verification.model.explore.canonical import NODE
+from tests.verification.model.explore.canonical import NODE, is_sent
 from tests.verification.model.explore.shapes import FAR_US, GRACE_US, IGNORED, TICK_US
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
 def _queue_events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
     """Yield the turn-aways, and the later wake-ups that the due time of a queued call hides."""
     for call in saga.intents:
-        if call.in_flight:
+        if is_sent(call):
             for time in answer_times(call, scenario):
                 yield AttemptEnded(moment(time), *call.key, call.attempt, queueing.TURNED_AWAY)
     if queued := queueing.queued_calls(saga):

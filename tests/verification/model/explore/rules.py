@@ -35,6 +35,7 @@ from amends_coordinator.core.model.states import (
     SagaState,
     StepKind,
 )
+from tests.verification.model.explore.canonical import is_sent, is_stopping
 from tests.verification.model.explore.queueing import is_turn_away
 
 if TYPE_CHECKING:
@@ -91,9 +92,9 @@ class Move:
         """The calls that were in flight and that this move closes without an answer."""
         answered = (self.cause.step, self.cause.direction) if isinstance(self.cause, AttemptEnded) else None
         for intent in self.before.intents:
-            if intent.in_flight and intent.key != answered:
+            if is_sent(intent) and intent.key != answered:
                 later = self.saga.intent(*intent.key)
-                still_open = later is not None and later.in_flight and later.attempt == intent.attempt
+                still_open = later is not None and is_sent(later) and later.attempt == intent.attempt
                 if isinstance(self.cause, Adopted) or not still_open:
                     yield intent.key
 
@@ -140,7 +141,7 @@ def one_key(move: Move) -> Iterator[str]:
         before = move.before.intent(call.step, DIRECTION_OF[type(call)])
         if call.attempt != (1 if before is None else move.attempts_kept(before) + 1):
             yield f"{call} is not the next attempt"
-        if before is not None and before.in_flight and not _is_over(move, before):
+        if before is not None and is_sent(before) and not _is_over(move, before):
             yield f"{call} is made while one with the same key is in flight"
 
 
@@ -348,7 +349,7 @@ def never_twice(move: Move) -> Iterator[str]:
         before = move.before.intent(call.step, Direction.ACTION)
         step = move.saga.plan.by_name[call.step]
         if isinstance(call, CallAction) and step.at_most_once and before is not None:
-            lost = isinstance(move.cause, Adopted) and before.in_flight
+            lost = is_stopping(before) or (isinstance(move.cause, Adopted) and before.in_flight)
             if before.unsettled or lost or (isinstance(move.cause, AttemptEnded) and _ended_unknown(move, before)):
                 yield f"{call} is made although an earlier attempt may have run"
 
@@ -391,7 +392,10 @@ def own_faults_roll_nothing_back(move: Move) -> Iterator[str]:
     may_not_wait = bool(before.blockers) and before.plan.lock_timeout_us == 0
     is_late = move.cause.at.now >= before.deadline_time or may_not_wait
     unbuilt = saga.failure is not None and saga.failure.reason in DATA_FAILURES
-    if saga.state is not SagaState.COMMITTED and not (once or is_late or unbuilt or before.abort_requested):
+    has_failed = any(is_stopping(intent) and intent.attempts[-1].status_code for intent in before.intents)
+    if saga.state is not SagaState.COMMITTED and not (
+        once or is_late or unbuilt or has_failed or before.abort_requested
+    ):
         yield "a crash alone has rolled a healthy saga back"
 
 
@@ -437,7 +441,8 @@ def pauses_cost_nothing(move: Move) -> Iterator[str]:
         and not move.before.abort_requested
         and cause.at.now < move.before.deadline_time
     )
-    if (healthy or cause.direction is not Direction.ACTION) and not _runs_once(move, before) and not after.waiting:
+    is_retried = after.waiting or (is_stopping(after) and not after.attempts[-1].status_code)  # see `long_steps`
+    if (healthy or cause.direction is not Direction.ACTION) and not _runs_once(move, before) and not is_retried:
         yield f"a pause ended the retries of {after.key}"
 
 
@@ -534,7 +539,7 @@ def lost_calls_are_known(move: Move) -> Iterator[str]:
         yield from (
             f"{intent.key} is still in flight after a crash"
             for intent in move.saga.intents
-            if intent.in_flight and intent.key not in announced
+            if is_sent(intent) and intent.key not in announced
         )
 
 
@@ -587,15 +592,15 @@ def rejections_of_effects_stay_in_doubt(move: Move) -> Iterator[str]:
 
 
 def in_flight_matches_calls(move: Move) -> Iterator[str]:
-    """An intent is in flight exactly from its call until its answer, its cancellation or a crash."""
-    expected = {intent.key for intent in move.before.intents if intent.in_flight and not _is_over(move, intent)}
+    """An attempt is open exactly from its call until its answer, its cancellation or a crash."""
+    expected = {intent.key for intent in move.before.intents if is_sent(intent) and not _is_over(move, intent)}
     expected |= {(call.step, DIRECTION_OF[type(call)]) for call in move.calls}
     expected -= {
         (instruction.step, instruction.direction)
         for instruction in move.decision.instructions
         if isinstance(instruction, CancelCall)
     }
-    if expected != {intent.key for intent in move.saga.intents if intent.in_flight}:
+    if expected != {intent.key for intent in move.saga.intents if is_sent(intent)}:
         yield "the in-flight intents differ from the in-flight calls"
 
 

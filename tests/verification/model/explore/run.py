@@ -15,6 +15,8 @@ from tests.verification.model.explore.deliveries import DELIVERY_SCENARIOS, Deli
 from tests.verification.model.explore.explorer import Findings, explore
 from tests.verification.model.explore.functions.scenarios import FUNCTION_SCENARIOS, FunctionScenario
 from tests.verification.model.explore.functions.search import explore_function
+from tests.verification.model.explore.long_steps.scenarios import LONG_SCENARIOS, LongScenario
+from tests.verification.model.explore.long_steps.search import explore_long
 from tests.verification.model.explore.overlaps import OVERLAP_SCENARIOS, OverlapScenario, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import PARENT_SCENARIOS
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
@@ -31,6 +33,7 @@ SCENARIOS = (
     *PARENT_SCENARIOS,
     *DELIVERY_SCENARIOS,
     *EVERYTHING,
+    *LONG_SCENARIOS,
     *OVERLAP_SCENARIOS,
     *CLIENT_SCENARIOS,
     *RESTORED_SCENARIOS,
@@ -80,6 +83,9 @@ def _explored(chosen: Search, *, max_states: int) -> tuple[str, Findings, int]:
         description = f"mixed {chosen}: {scenario}"
     elif isinstance(chosen, ParentScenario):
         findings = explore_parent(chosen)
+        description = str(chosen)
+    elif isinstance(chosen, LongScenario):
+        findings = explore_long(chosen, max_states=max_states)
         description = str(chosen)
     elif isinstance(chosen, DeliveryScenario):
         findings = explore_deliveries(chosen)

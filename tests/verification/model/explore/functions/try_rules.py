@@ -1,4 +1,4 @@
-"""The checks of tried, cancelled and singly compensated steps. Like those of `rules`, they call no guard."""
+"""The checks of tried, long, cancelled and singly compensated steps. Like those of `rules`, they call no guard."""
 
 from __future__ import annotations
 
@@ -72,4 +72,15 @@ def _cancellations(before, _, after):
             yield f"S3: {name} is sent although it has not run, and its function has cancelled it"
 
 
-CHECKS = (_outcomes, _compensations, _cancellations)
+def _long_steps(before, _event, after):
+    for name, _ in after.facts.cut_off:
+        if after.saga.intent(name, ACTION).outcome_number:
+            yield f"S3: the function gets the outcome of {name} while its handler may still work"
+        for call in after.saga.pending:
+            earlier = before.saga.intent(*call.key)
+            if call.step == name and call.attempt > (earlier.attempt if earlier else 0):
+                promise = "S2" if call.direction is ACTION else "S5"
+                yield f"{promise}: the {call.direction.lower()} of {name} is called while its handler may still work"
+
+
+CHECKS = (_outcomes, _compensations, _cancellations, _long_steps)

@@ -1,0 +1,79 @@
+"""The sagas with long steps that `make explore` searches. The test suite runs `LONG_SAMPLE`."""
+
+from dataclasses import dataclass, replace
+
+from amends_coordinator.core.model.states import FailurePolicy, Guarantee
+from tests.verification.model.explore.shapes import TICK_US, Scenario, plan_of
+
+HEARTBEAT_US = 2 * TICK_US
+"""It is longer than a backoff and than the grace period, so neither of those gives a handler time to stop."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LongScenario(Scenario):
+    """A saga with long steps.
+
+    Attributes:
+        heartbeats: The calls that have one, separated by spaces: "a" is the action of step a, and "undo-a" its
+            compensation.
+        slower: A deployment may have given a handler a longer heartbeat than its saga's definition has.
+        embedded: A handler with a checkpoint is told to stop a heartbeat before the lease of its node ends.
+    """
+
+    heartbeats: str = ""
+    slower: bool = False
+    embedded: bool = False
+
+
+def long_plan_of(scenario):
+    plan = plan_of(scenario)
+    long_calls = scenario.heartbeats.split()
+
+    steps = []
+    for step in plan.steps:
+        changes = {}
+        if step.name in long_calls:
+            changes["action"] = replace(step.action, heartbeat_us=HEARTBEAT_US)
+        if f"undo-{step.name}" in long_calls:
+            changes["compensation"] = replace(step.compensation, heartbeat_us=HEARTBEAT_US)
+        steps.append(replace(step, **changes))
+    return replace(plan, steps=tuple(steps))
+
+
+FAULTY = LongScenario(shape="C", guarantee=Guarantee.KEY, heartbeats="a", lookup=False, outages=False)
+CALM = replace(FAULTY, crashes=False, timeouts=False, aborts=False)
+ABORTED = replace(CALM, aborts=True)
+OPERATED = replace(CALM, operator=True, terminate=True)
+
+LONG_SAMPLE = (
+    replace(FAULTY, timeouts=False, slower=True, embedded=True),
+    replace(CALM, rounds=2, crashes=True, clock_faults=True),
+    replace(OPERATED, shape="C-O", heartbeats="b"),
+    replace(OPERATED, shape="P", guarantee=Guarantee.BARRIER, lookup=True),
+    replace(CALM, shape="U-O", heartbeats="undo-a", crashes=True),
+)
+LONG_SCENARIOS = (
+    *LONG_SAMPLE,
+    *(
+        replace(options, shape=shape, guarantee=guarantee, lookup=lookup)
+        for options in (FAULTY, OPERATED)
+        for shape in "CPR"
+        for guarantee, lookup in ((Guarantee.KEY, False), (Guarantee.KEY, True), (Guarantee.BARRIER, False))
+    ),
+    replace(FAULTY, guarantee=Guarantee.BARRIER, lookup=True),
+    replace(ABORTED, guarantee=Guarantee.NONE, rounds=2, outages=True),
+    replace(ABORTED, crashes=True, at_most_once=True),
+    replace(ABORTED, attempts=2, rounds=3),
+    replace(ABORTED, lookup=True, settle=True),
+    replace(ABORTED, queues=True),
+    replace(OPERATED, needs_response=True, aborts=True),
+    replace(CALM, shape="C-O", rounds=2),
+    *(replace(FAULTY, shape=shape, heartbeats="b") for shape in ("C-O", "C-O~", "C-Q")),
+    replace(CALM, shape="O-O", rounds=2),
+    replace(ABORTED, heartbeats="a undo-a"),
+    replace(OPERATED, shape="U-O", heartbeats="undo-a", crashes=True, slower=True),
+    *(replace(CALM, shape="C-C-O", heartbeats="undo-b", policy=policy) for policy in FailurePolicy),
+    replace(CALM, shape="(C|C)", crashes=True),
+    replace(CALM, shape="(C|O)", heartbeats="a b"),
+    replace(OPERATED, shape="(C|C)", guarantee=Guarantee.BARRIER, resolves=False),
+)
