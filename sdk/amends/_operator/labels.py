@@ -1,5 +1,8 @@
 """Words for intents, locks and dead letters, so that the CLI, the console and the timeline agree."""
 
+import json
+from contextlib import suppress
+
 from amends._operator.diagnosis import attempt_text
 from amends._shared.formats import duration, enum_word
 from amends._shared.long_steps import STOPPED
@@ -28,7 +31,7 @@ LAUNCH_ADVICE = (
 )
 
 _REJECTIONS = (OUTCOME_REJECTED, OUTCOME_REJECTED_SEALED)
-_BY_REASON = {"POLLING": "polling", STOPPED: "stopped on request", "AMENDS_SILENT": "made no report"}
+_BY_REASON = {"POLLING": "polling", STOPPED: "stopped on request", "AMENDS_SILENT": "missed its heartbeat"}
 _RUN_OUTCOMES = {"": "started", FUNCTION_SILENT: "worker stopped responding"}
 _OUTCOMES = {OUTCOME_REJECTED_SEALED: "rejected", OUTCOME_WIRING_FAULT: "configuration error"}
 _STATE_NOTES = {
@@ -88,6 +91,14 @@ def attempt_label(intent: Intent, attempt: Attempt) -> str:
     if attempt.error_reason in _BY_REASON:
         return _BY_REASON[attempt.error_reason]
     return attempt_text(intent, attempt) or outcome_label(intent, attempt)
+
+
+def progress_text(intent: Intent) -> str:
+    """Return what a long step has last reported, or "". A text loses the quotes of its JSON, but is not escaped."""
+    with suppress(ValueError):
+        if intent.progress.startswith('"'):
+            return str(json.loads(intent.progress))
+    return intent.progress
 
 
 def step_label(step: str) -> str:

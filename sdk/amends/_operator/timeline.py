@@ -24,11 +24,12 @@ from amends._operator.labels import (
     is_sleep,
     is_wait,
     letter_cause,
+    progress_text,
     run_error,
     state_note,
 )
 from amends._operator.summary import Fold, Loop, Summary
-from amends._shared.formats import instant, micros
+from amends._shared.formats import cut_middle, instant, micros
 from amends._shared.saga_functions import signal_of
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,
@@ -49,6 +50,8 @@ MAX_LANES = 8
 """An intent with more attempts than this gets lanes for the first and last few, and one shared lane for the rest."""
 FIRST = 2
 LAST = 3
+LONGEST_PROGRESS = 32
+"""The notes share one column, so a longer one would narrow every bar."""
 
 _WITHOUT_ATTEMPT = frozenset(
     {Intent.STATE_SKIPPED, Intent.STATE_WAITING, Intent.STATE_QUEUED, Intent.STATE_SUCCEEDED, Intent.STATE_TIMED_OUT}
@@ -243,10 +246,14 @@ def _attempt_lane(intent: Intent, before: Attempt | None, attempt: Attempt, end:
         number=f"#{attempt.number}",
         spans=tuple(spans),
         duration_us=call.end - call.begin,
-        note=attempt_label(intent, attempt) or "running",
+        note=attempt_label(intent, attempt) or _running_note(intent),
         cause=_cause(attempt) if attempt_has_failed(attempt) else "",
         mark=call.mark,
     )
+
+
+def _running_note(intent: Intent) -> str:
+    return f"running: {cut_middle(progress_text(intent), LONGEST_PROGRESS)}" if intent.progress else "running"
 
 
 def _cause(attempt: Attempt) -> str:

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from amends import ParticipantServer, Retry, RunningSaga, Saga, Service, TryLater
-from amends.participant._wire import try_later
+from amends.participant._wire import stopped, try_later
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.processes import free_port
@@ -32,6 +32,7 @@ SILENT = Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED)
 NOTHING_THERE = Reply(code=grpc.StatusCode.NOT_FOUND)
 FULL = Reply(code=grpc.StatusCode.RESOURCE_EXHAUSTED, trailers=(("amends-executed", "no"), ("amends-full", "steps")))
 POLL = Reply(code=grpc.StatusCode.UNAVAILABLE, trailers=try_later(TryLater("not yet", polling=True)).trailers)
+STOP = Reply(code=grpc.StatusCode.CANCELLED, trailers=stopped().trailers)
 SOON = Retry(
     initial_delay=timedelta(milliseconds=5),
     maximum_delay=timedelta(milliseconds=5),

@@ -11,7 +11,7 @@ import pytest
 from amends import Committed, Compensated, Retry
 from amends.v1 import operator_service_pb2, operator_service_pb2_grpc, saga_service_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.coordinator.telemetry.scenario import POLL, SOON
+from tests.coordinator.telemetry.scenario import POLL, SOON, STOP
 from tests.coordinator.telemetry.spans import assert_whole, attempts_of
 from tests.support.api.client_driven import RawClient
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
@@ -52,21 +52,23 @@ async def run_with_parent(coordinator: InProcessCoordinator, traceparent: str) -
     await coordinator.sagas.WaitSaga(saga_service_pb2.WaitSagaRequest(saga_id="s-1"))
 
 
-async def test_a_poll_is_no_failure_in_spans_or_metrics(sink: Receiver, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("reply", "outcome"), [(POLL, "polling"), (STOP, "stopped")])
+async def test_a_poll_or_a_stop_is_no_failure_in_spans_or_metrics(sink, tmp_path, reply, outcome):
     async with (
         in_process_coordinator(tmp_path, **settings(sink)) as coordinator,
-        raw_steps({"a": [POLL, Reply()]}) as participant,
+        raw_steps({"a": [reply, Reply()]}) as participant,
     ):
         await run(coordinator, participant, "s-1")
         spans = await sink.trace("s-1", span_count=4)
         await sink.exported_again()
 
-    assert attempts_of(spans) == ["a/action#1 polling", "a/action#2 succeeded", "b/action#1 succeeded"]
+    assert attempts_of(spans) == [f"a/action#1 {outcome}", "a/action#2 succeeded", "b/action#1 succeeded"]
     assert not any(span.is_error for span in spans)
 
     call = {"method": "scenario.v1.StepService/Do", "direction": "action"}
-    assert sink.value("amends.call.duration", outcome="polling", **call) == 1
+    assert sink.value("amends.call.duration", outcome=outcome, **call) == 1
     assert sink.value("amends.call.duration", outcome="not_sent", **call) == 0
+    assert sink.value("amends.call.duration", outcome="unknown", **call) == 0
 
 
 async def test_committed_saga_has_a_span_per_attempt(sink: Receiver, tmp_path: Path) -> None:

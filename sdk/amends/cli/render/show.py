@@ -31,6 +31,7 @@ from amends._operator.labels import (
     letter_advice,
     letter_cause,
     outcome_label,
+    progress_text,
     role_of,
     run_error,
     state_note,
@@ -392,6 +393,8 @@ def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Tex
         lines.insert(len(first), _left_out_line(left_out))
     yield from lines
 
+    if intent.progress:
+        yield Text(f"progress: {cut(progress_text(intent), LONGEST_ERROR)}")
     if intent.resolution:
         resolution = enum_word(Resolution.DESCRIPTOR, intent.resolution).lower().replace("_", " ")
         yield Text(f"resolved by {cut(intent.resolved_by, LONGEST_NAME)}: {resolution}", GOOD)

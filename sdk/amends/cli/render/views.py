@@ -22,6 +22,7 @@ from amends._operator.labels import (
     is_launch,
     is_polling,
     letter_cause,
+    progress_text,
     role_of,
     step_label,
     waiters_label,
@@ -266,6 +267,7 @@ def _row_lines(known: Saga, saga: Saga, summary: Summary, grown: set[str]) -> It
 def _has_changed(earlier: Intent, intent: Intent) -> bool:
     return (
         (earlier.state, earlier.attempt_count) != (intent.state, intent.attempt_count)
+        or earlier.progress != intent.progress
         or (bool(intent.waits_for) and not earlier.waits_for)
         or ((awaits_child(intent) or is_launch(intent)) and earlier.last_error != intent.last_error)
         or earlier.ignored_signal_count != intent.ignored_signal_count
@@ -308,6 +310,8 @@ def _call(intent: Intent, summary: Summary) -> Text:
         line.append(f"  #{intent.attempt_count}")
     if intent.child_saga_id:
         line.append(f"  child {cut(intent.child_saga_id, 128)}")
+    if intent.progress:
+        line.append(f"  {cut(progress_text(intent), LONGEST_ERROR)}")
     if intent.state != Intent.STATE_SUCCEEDED and intent.last_error:
         line.append(f"  {cut(intent.last_error, LONGEST_ERROR)}")
     if intent.HasField("next_attempt_time"):
