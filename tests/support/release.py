@@ -43,8 +43,8 @@ RELEASE_FIXTURES = [
     "sixth_release",
     "seventh_release",
     "eighth_release",
-    "tenth_release",
     "ninth_release",
+    "tenth_release",
 ]
 CHECKOUT = Path(__file__).resolve().parents[2]
 TREES = CHECKOUT / ".pytest_tmp" / "releases"

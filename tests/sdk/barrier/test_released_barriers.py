@@ -23,7 +23,7 @@ from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
 from tests.support.ports import CLOSED_ADDRESS
-from tests.support.release import FIRST_RELEASE, NINTH_RELEASE, RELEASES, SECOND_RELEASE, python_path, release_tree
+from tests.support.release import FIRST_RELEASE, RELEASES, SECOND_RELEASE, TENTH_RELEASE, python_path, release_tree
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause
 
@@ -190,7 +190,7 @@ async def proxied(tmp_path_factory, database):
     assert "Traceback" not in place.log_text(), place.log_text()
 
 
-IN_CI = (CURRENT, FIRST_RELEASE, NINTH_RELEASE)
+IN_CI = (CURRENT, FIRST_RELEASE, TENTH_RELEASE)
 
 
 @pytest_asyncio.fixture(
