@@ -1,7 +1,8 @@
 """`make bench-cost`: counts what one three-step saga costs, and fails if a count has risen above its recorded value.
 
 Wall time on a shared machine hides a change of 3%, and a count does not. Counts still vary a little, because timing
-decides how many sagas share a ledger write or a stream message. Each case therefore reports its cheapest round.
+decides how many sagas share a ledger write or a stream message. Each case therefore reports its cheapest round. It
+also reports the statements of a lone saga, which shares no write.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from benchmarks import transactions
@@ -44,6 +46,10 @@ UNRECORDED = {f"{case}_statements" for case in ("function", "dataclass_function"
 """Timing decides how many saga functions share a write, so these counts vary by more than their margin."""
 WAVES = 4
 """Each round starts this many groups of sagas, one after the other."""
+LONE_SAGAS = 3
+"""This many sagas run alone after the rounds. The cheapest counts, because a heartbeat may fall into another."""
+SETTINGS = {"sweep_interval_s": 60, "heartbeat_interval_s": 20, "lease_ttl_s": 60}
+"""Counting slows a saga so much that the statements of a coordinator's timers would be part of its cost."""
 LAYER = re.compile(r"/(amends_coordinator|sdk/amends)/(\w+)[\w/]*\.py$")
 
 
@@ -82,20 +88,25 @@ class Round(dict[str, Counter[str]]):
     def bytecodes(self) -> int:
         return sum(self.by_layer(process).total() for process in self)
 
+    def total(self, name: str) -> int:
+        return sum(totals[name] for totals in self.values())
+
 
 async def count_round(
-    order: OneOrder, in_flight: int, counter: ProcessCounter, own: str, pids: Mapping[str, list[int]], folder: Path
+    order: OneOrder, counter: ProcessCounter, own: str, pids: Mapping[str, list[int]], folder: Path, waves: list[int]
 ) -> Round:
-    """Run one round. `own` names this process, and `pids` the others."""
+    """Run one round. `own` names this process, and `pids` the others. `waves` has the size of each group of sagas."""
     before = {process: await totals_of(group, folder) for process, group in pids.items()} | {own: counter.totals()}
-    for _ in range(WAVES):
+    for in_flight in waves:
         await asyncio.gather(*(order() for _ in range(in_flight)))
     after = {own: counter.totals()} | {process: await totals_of(group, folder) for process, group in pids.items()}
     return Round({process: after[process] - before[process] for process in before})
 
 
-async def count_case(case: str, *, in_flight: int, rounds: int, postgres: bool, source: Path | None) -> Round:
-    """Return the cheapest round of a case. A further, first round warms the processes up."""
+async def count_case(
+    case: str, *, in_flight: int, rounds: int, postgres: bool, source: Path | None
+) -> tuple[Round, int]:
+    """Return the cheapest round of a case, and the statements of a lone saga. A further, first round is a warm-up."""
     with tempfile.TemporaryDirectory(prefix="cost-", dir=scratch()) as folder:
         python_path = f"{source}/sdk{os.pathsep}{source}/coordinator" if source else ""
         async with running(launcher=("benchmarks.counter", folder), python_path=python_path) as testbed:
@@ -103,11 +114,12 @@ async def count_case(case: str, *, in_flight: int, rounds: int, postgres: bool, 
             counter = ProcessCounter()
             testbed.stack.callback(counter.stop)
             if case == "embedded":
-                own, pids, order = "application", {}, await testbed.embedded(url, own_steps=True)
+                own, pids, order = "application", {}, await testbed.embedded(url, own_steps=True, **SETTINGS)
             elif case in TRANSACTIONS:
-                own, pids, order = "application", {}, await testbed.transactions(TRANSACTIONS[case], url)
+                own, pids, order = "application", {}, await testbed.transactions(TRANSACTIONS[case], url, **SETTINGS)
             else:
-                node = await testbed.node(SWEEP_INTERVAL_S="60", **{"LEDGER_URL": url} if url else {})
+                settings = {name.upper(): str(value) for name, value in SETTINGS.items()}
+                node = await testbed.node(**settings, **{"LEDGER_URL": url} if url else {})
                 own, pids = (
                     "client",
                     {"coordinator": [node.process.pid], "participant": node.other_pids["participants"]},
@@ -118,8 +130,11 @@ async def count_case(case: str, *, in_flight: int, rounds: int, postgres: bool, 
                 if case == "dataclass_function":
                     del pids["participant"]  # The worker serves its steps.
                 order = ORDERS[case](node.clients[0])
-            counted = [await count_round(order, in_flight, counter, own, pids, Path(folder)) for _ in range(rounds + 1)]
-    return min(counted[1:], key=Round.bytecodes)
+
+            count = partial(count_round, order, counter, own, pids, Path(folder))
+            counted = [await count([in_flight] * WAVES) for _ in range(rounds + 1)]
+            alone = [await count([1]) for _ in range(LONE_SAGAS)]
+    return min(counted[1:], key=Round.bytecodes), min(each.total("statements") for each in alone)
 
 
 def figures_of(case: str, counted: Round, sagas: int) -> Figures:
@@ -130,7 +145,7 @@ def figures_of(case: str, counted: Round, sagas: int) -> Figures:
         figures[f"{case}_{process}_bytecodes"] = layers.total() // sagas
         figures |= {f"{case}_{process}_bytecodes.{name}": n // sagas for name, n in layers.most_common() if n >= sagas}
     for name in ("statements", "messages"):
-        figures[f"{case}_{name}"] = round(sum(totals[name] for totals in counted.values()) / sagas, 2)
+        figures[f"{case}_{name}"] = round(counted.total(name) / sagas, 2)
     return figures
 
 
@@ -172,10 +187,12 @@ def main() -> None:
     check_names()
 
     figures: Figures = {}
+    sagas = WAVES * options["in_flight"]
     for case in cases:
-        counted, sagas = asyncio.run(count_case(case, **options)), WAVES * options["in_flight"]
+        counted, lone_statements = asyncio.run(count_case(case, **options))
         print_functions(counted, sagas, functions)
         figures |= figures_of(case, counted, sagas)
+        figures[f"{case}_lone_statements"] = lone_statements
     publish("bench-cost", figures)
 
     records = json.loads(RECORD.read_text())

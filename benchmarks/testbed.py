@@ -99,22 +99,23 @@ class Testbed:
         await self._start(process)
         node.other_pids["worker"] = [process.pid]
 
-    async def embedded(self, url: str | None = None, *, own_steps: bool = False) -> OneOrder:
+    async def embedded(self, url: str | None = None, *, own_steps: bool = False, **settings: int) -> OneOrder:
         """Embed a coordinator in this process, by default on a new SQLite ledger.
 
         As in a DBOS workflow, each step calls a participant. With `own_steps`, a step does nothing.
         """
         url = url or f"sqlite:///{tempfile.mkdtemp(dir=self.folder)}/ledger.db"
         service = NoOpService() if own_steps else RelayingService(self.channels)
-        client = await self.stack.enter_async_context(embedded(url, services=[service], settings={"retention_s": 0}))
+        application = embedded(url, services=[service], settings={"retention_s": 0, **settings})
+        client = await self.stack.enter_async_context(application)
         return declared(client, participants=[None])
 
-    async def transactions(self, new_saga: Callable[[], object], url: str | None = None) -> OneOrder:
+    async def transactions(self, new_saga: Callable[[], object], url: str | None = None, **settings: int) -> OneOrder:
         """Like `embedded`, for the blocking steps of `benchmarks.transactions`. They write to a new SQLite file."""
         folder = tempfile.mkdtemp(dir=self.folder)
         transactions.open_database(f"sqlite:///{folder}/entries.db", connect_args={"timeout": 60})
         url = url or f"sqlite:///{folder}/ledger.db"
-        application = embedded(url, services=[transactions.blocking], settings=transactions.SETTINGS)
+        application = embedded(url, services=[transactions.blocking], settings=transactions.SETTINGS | settings)
         return transactions.running(await self.stack.enter_async_context(application), new_saga)
 
     async def _clients(self, address: str, workers: int) -> list[SagaClient]:

@@ -1,5 +1,7 @@
 """The counter of `make bench-cost`, and its comparison with the recorded counts. CI runs the benchmark itself."""
 
+import json
+
 import pytest
 
 from benchmarks import bench_cost, counter
@@ -20,9 +22,16 @@ def test_file_belongs_to_its_package(file, layer):
 
 
 def test_record_leaves_out_counts_that_depend_on_timing():
-    figures = {"declared_statements": 1.2, "function_statements": 3.2, "transactions_statements": 30}
+    steady = {"declared_statements": 1.2, "transactions_lone_statements": 59}
+    unsteady = {"function_statements": 3.2, "transactions_statements": 30}
 
-    assert bench_cost.limits_of(figures) == {"declared_statements": 1.2}
+    assert bench_cost.limits_of(steady | unsteady) == steady
+
+
+def test_record_limits_the_statements_of_every_case():
+    recorded = json.loads(bench_cost.RECORD.read_text())["3.11"]
+
+    assert {f"{case}_lone_statements" for case in bench_cost.CASES} <= recorded.keys()
 
 
 def test_only_a_count_above_its_margin_is_an_excess():
