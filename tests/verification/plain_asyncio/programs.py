@@ -7,6 +7,7 @@ SIGNALS = ("red", "blue")
 WAITS = ("sleep", "signal")
 STEPS = ("read", "reminder", "call", "try_call", "retriable")
 COMPENSATABLE = ("call", "try_call", "savepoint_call")
+READS = ("read", "optional_read")
 SAVEPOINTS = ("savepoint", "compensated_savepoint", "savepoint_race")
 """The last kind races savepoints and timers, and only cancels the losers."""
 GROUPS = ("sequence", "gather", "task_group")
@@ -17,10 +18,27 @@ DURATIONS_S = ((0.02, 0.3), (0.5, 4), (6, 30), (60, 200))
 
 
 @dataclass(frozen=True)
+class Fault:
+    """What happens to one attempt of a step's action, compensation or lookup, and to its retries for `seconds`."""
+
+    direction: str
+    kind: str
+    seconds: float = 0
+
+
+@dataclass(frozen=True)
 class Node:
     """A step, a wait, or branches that run its `children`.
 
     A step's service is down for `outage_s` from the first attempt. The next attempt has `outcome` after `seconds`.
+
+    The oracle knows none of the fields after `children`, so only the comparison of releases sets them:
+
+    Attributes:
+        options: The names of the step's options. With None, the step retries at once, as the oracle expects.
+        faults: The faults that the step's calls meet, one after the other.
+        is_required: Whether a failure of the step ends the function. Otherwise the function handles it.
+        saga: The program of the child saga that the step calls.
     """
 
     kind: str
@@ -31,6 +49,10 @@ class Node:
     signal: str = ""
     past_pivot: bool = False
     children: tuple = ()
+    options: tuple | None = None
+    faults: tuple = ()
+    is_required: bool = False
+    saga: "Program | None" = None
 
     @property
     def step(self):
@@ -40,6 +62,8 @@ class Node:
     def __str__(self):
         if self.children:
             return f"{self.name}: {self.kind}\n" + indent("\n".join(map(str, self.children)), "    ")
+        if self.saga:
+            return f"{replace(self, saga=None)} of the child\n" + indent(str(self.saga), "    ")
         options = [
             f"{each.name}={value}" for each in fields(self)[2:] if (value := getattr(self, each.name)) != each.default
         ]
@@ -49,6 +73,8 @@ class Node:
         yield self
         for child in self.children:
             yield from child.walk()
+        if self.saga:
+            yield from self.saga.nodes
 
 
 @dataclass(frozen=True)
@@ -58,6 +84,16 @@ class Program:
     `pivot` may also be a retriable step. Each of `spanning` is a branch whose wait begins before the pivot, and whose
     step follows it. A listener rejects the saga if "cancel" arrives before the pivot. `deadline` is a wait that begins
     before the pivot, and cancels `after_pivot`.
+
+    The oracle knows none of the fields after `deadline`:
+
+    Attributes:
+        is_declared: Whether the program is a declared saga instead.
+        timeout_s: The saga's timeout.
+        step_timeout_s: The service's timeout of one attempt, or None for the default.
+        abort_s: When a client aborts the saga, if at all.
+        crash_s: When the coordinator is killed, if at all.
+        crowd: The only step of each of `crowd_size` other sagas, which start at the same time.
     """
 
     before_pivot: Node
@@ -67,6 +103,13 @@ class Program:
     has_listener: bool = False
     signals: tuple = ()
     deadline: Node | None = None
+    is_declared: bool = False
+    timeout_s: float = 3 * 3600
+    step_timeout_s: float | None = 300
+    abort_s: float | None = None
+    crash_s: float | None = None
+    crowd: Node | None = None
+    crowd_size: int = 0
 
     @property
     def roots(self):
@@ -75,7 +118,8 @@ class Program:
 
     @property
     def nodes(self):
-        return [node for root in self.roots for node in root.walk()]
+        nodes = [node for root in self.roots for node in root.walk()]
+        return [*nodes, self.crowd] if self.crowd else nodes
 
     @property
     def follows_the_guides(self):
@@ -91,7 +135,9 @@ class Program:
         )
 
     def __str__(self):
-        return "\n".join([*map(str, self.roots), f"has_listener={self.has_listener}, signals={self.signals}"])
+        values = {each.name: getattr(self, each.name) for each in fields(self)[4:] if each.name != "deadline"}
+        settings = [f"{name}={value}" for name, value in values.items() if value]
+        return "\n".join([*map(str, self.roots), ", ".join(settings)])
 
 
 def draw_program(random):

@@ -1,135 +1,33 @@
-"""Runs a program as a saga function, in a rehearsal.
+"""Runs a program as a saga, in a rehearsal.
 
 Releases from 0.6.0 on can run this module too. It then reads pickled programs, and writes what they did.
 """
 
 import asyncio
+import logging
 import pickle
 import sys
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
-from datetime import timedelta
+from dataclasses import replace
 from functools import partial
+from types import ModuleType
 from unittest.mock import patch
 
-from amends import AmendsError, Committed, Rejected, Retry, RunningSaga, Service, SignalNotExpectedError, TryLater
-from amends.testing import FunctionFailedError, Rehearsal, run
-from tests.verification.plain_asyncio.interpreter import Interpreter
-from tests.verification.plain_asyncio.oracle import MARGIN_S, now_s
-from tests.verification.plain_asyncio.programs import COMPENSATABLE, SIGNALS
+from typer.testing import CliRunner
 
-SECOND = timedelta(seconds=1)
-HOUR = timedelta(hours=1)
+from amends import PastPointOfNoReturnError, SignalNotExpectedError
+from amends.cli.app import app
+from amends.testing import FunctionFailedError, OperatorRequiredError, Rehearsal, run
+from amends.v1.saga_pb2 import Saga
+from amends_coordinator.rehearsal import RehearsedClock
+from tests.verification.plain_asyncio.application import HOUR, Application, Event
+from tests.verification.plain_asyncio.observed import Observed
+from tests.verification.plain_asyncio.oracle import MARGIN_S, now_s
+
 SETTINGS = {"idle_unload_s": HOUR.total_seconds()}
 """The timer of a saga that has left the coordinator's memory may end up to one sweep late."""
-METHODS = {
-    "read": ("call", {"read_only": True}),
-    "reminder": ("call", {"compensation": False}),
-    "call": ("call", {}),
-    "savepoint_call": ("call", {}),
-    "try_call": ("try_call", {}),
-    "pivot": ("pivot", {}),
-    "retriable": ("retriable", {}),
-}
-"""The method of `RunningSaga` for each kind of step, with its options."""
-FAILURES = {"StepRejected": "rejected", "StepGivenUp": "given_up"}
-
-
-@dataclass
-class Observed:
-    """The counterpart of `Expected`. `reports` has the warnings, and the error of a run that has failed."""
-
-    result: object = None
-    calls: list = field(default_factory=list)
-    compensated: list = field(default_factory=list)
-    reports: list = field(default_factory=list)
-    timeline: str = field(default="", repr=False)
-
-
-@dataclass
-class Job:
-    name: str
-    seen_count: int
-
-
-@dataclass
-class Event:
-    number: int
-
-
-@dataclass
-class Output:
-    seen: list[str]
-
-
-class SagaBackend:
-    def __init__(self, saga, work, write):
-        self._saga = saga
-        self._work = work
-        self._write = write
-
-    async def call(self, node, seen_count):
-        method, options = METHODS[node.kind]
-        step = self._write if node.kind in COMPENSATABLE else self._work
-        # A step is given up if its budget ends during the attempt that follows the outage.
-        budget = (node.outage_s + node.seconds / 2) * SECOND if node.outcome == "given_up" else HOUR
-        retry = Retry(initial_delay=SECOND / 1_000, total_timeout=budget)
-
-        try:
-            await getattr(self._saga, method)(node.step, step(Job(node.name, seen_count)), retry=retry, **options)
-        except AmendsError as error:  # Release 0.6.0 has no `StepFailed`.
-            return FAILURES[type(error).__name__]
-        return "done"
-
-    async def compensate(self, name):
-        options = {"every": True} if hasattr(self._saga, "savepoint") else {}  # Release 0.7.0 has neither.
-        await self._saga.compensate(name, **options)
-
-    def savepoint(self):
-        return self._saga.savepoint()
-
-    async def wait(self, node):
-        options = {"past_pivot": True} if node.past_pivot else {}
-        if node.kind == "sleep":
-            return await self._saga.sleep(node.name, node.seconds * SECOND, **options)
-
-        if node.seconds:
-            options |= {"timeout": node.seconds * SECOND, "on_timeout": "continue"}
-        event = await self._saga.wait_for(node.signal, Event, **options)
-        return None if event is None else event.number
-
-
-def add_steps(service, program, observed):
-    """Return a step without a compensation, and one that has one."""
-    nodes = {node.name: node for node in program.nodes}
-    outages_s = {node.name: node.outage_s for node in program.nodes}
-    effects = set()
-
-    async def work(job: Job) -> None:
-        node = nodes[job.name]
-        if outage_s := outages_s.pop(job.name, 0):
-            raise TryLater("down", retry_after=outage_s * SECOND)  # A requested delay has no jitter.
-
-        observed.calls.append((job.name, job.seen_count, now_s()))
-        if node.outcome == "done":
-            effects.add(job.name)
-        await asyncio.sleep(node.seconds)
-        if node.outcome == "rejected":
-            raise Rejected("declined")
-        if node.outcome == "given_up":
-            raise TryLater("down again")
-
-    @service.step
-    async def write(job: Job) -> None:
-        await work(job)
-
-    @write.compensate
-    async def undo(job: Job, _: None) -> None:
-        if job.name in effects:
-            observed.compensated.append(job.name)
-            await asyncio.sleep(nodes[job.name].seconds)
-
-    return service.step(work), write
+PATIENCE_S = 600
+"""A crowd starts within one instant of virtual time, which can take minutes of real time on a busy machine."""
 
 
 def rehearse(program):
@@ -138,27 +36,24 @@ def rehearse(program):
         for name, module in list(sys.modules.items()):
             if name.startswith("amends.participant._runs.") and hasattr(module, "POLL_PAUSE_S"):
                 patches.enter_context(patch.object(module, "POLL_PAUSE_S", MARGIN_S / 20))
-        return run(partial(run_as_saga, program))
+        # A release that drew one more random number would otherwise give every later retry another jitter.
+        patches.enter_context(patch.object(RehearsedClock, "fraction", lambda _: 0.5))
+        return run(partial(run_as_saga, program), patience_s=PATIENCE_S)
 
 
 async def run_as_saga(program):
     observed = Observed()
-    service = Service("plain.Programs", barrier=False, timeout=timedelta(minutes=5))
-    steps = add_steps(service, program, observed)
-
-    @service.saga(timeout=3 * HOUR, signals=dict.fromkeys((*SIGNALS, "cancel"), Event))
-    async def function(saga: RunningSaga, _: Event) -> Output:
-        return Output(await Interpreter(SagaBackend(saga, *steps)).run(program))
-
-    rehearsal = Rehearsal({"programs": [service]}, settings=SETTINGS)
+    application = Application(program, observed)
+    rehearsal = Rehearsal({"programs": [application.service]}, fault=application.faults, settings=SETTINGS)
     rehearsal.warnings.clear()  # It warns that only a rehearsal has this setting.
+
     try:
         async with rehearsal:
-            handle = await rehearsal.client.start(function, Event(0))
-            for number, signal in enumerate(program.signals):
-                rehearsal.later(send(handle, number, *signal))
-            end = handle.end(await rehearsal.settled(handle.saga_id))
-            observed.result = end.output.seen if isinstance(end, Committed) else end.failure.message
+            crowd = rehearsal.later(run_crowd(rehearsal, application.crowd, program.crowd_size, observed))
+            handle = await rehearsal.client.start(application.saga, Event(0), saga_id="program")
+            schedule_events(rehearsal, handle, program)
+            record_end(handle, await settled(rehearsal, handle), observed)
+            await crowd
     except FunctionFailedError as error:
         observed.reports.append(str(error))
 
@@ -167,12 +62,76 @@ async def run_as_saga(program):
     return observed
 
 
+async def run_crowd(rehearsal, saga, size, observed):
+    handles = [await rehearsal.client.start(saga, Event(0), saga_id=f"crowd-{number}") for number in range(size)]
+    for handle in handles:
+        member = await settled(rehearsal, handle)
+        observed.crowd_ends[Saga.State.Name(member.state), member.unproven, member.attention_required] += 1
+    observed.crowd_end_s = now_s()
+
+
+async def settled(rehearsal, handle):
+    try:
+        return await rehearsal.settled(handle.saga_id)
+    except OperatorRequiredError as error:
+        return error.saga
+
+
+def record_end(handle, saga, observed):
+    has_ended = saga.state not in (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING)
+    observed.state = Saga.State.Name(saga.state)
+    observed.reason = saga.failure.reason
+    observed.unproven = saga.unproven
+    observed.needs_operator = saga.attention_required or not has_ended  # The operator may have to repair a child.
+    observed.end_s = now_s()
+
+    if saga.state == Saga.STATE_COMMITTED:
+        output = handle.end(saga).output
+        observed.result = output.seen if output else []  # A declared saga has no output.
+    elif has_ended:
+        observed.result = saga.failure.message
+
+
+def schedule_events(rehearsal, handle, program):
+    for number, signal in enumerate(program.signals):
+        rehearsal.later(send(handle, number, *signal))
+    if program.abort_s is not None:
+        rehearsal.later(abort(handle, program.abort_s))
+    if program.crash_s is not None:
+        rehearsal.later(crash(rehearsal, program.crash_s))
+
+
 async def send(handle, number, time_s, name):
     await asyncio.sleep(time_s)
     with suppress(SignalNotExpectedError):
         await handle.signal(name, Event(number))
 
 
-if __name__ == "__main__":
+async def abort(handle, time_s):
+    await asyncio.sleep(time_s)
+    with suppress(PastPointOfNoReturnError):
+        await handle.abort("changed my mind")
+
+
+async def crash(rehearsal, time_s):
+    await asyncio.sleep(time_s)
+    rehearsal.kill()
+
+
+def check_status(program):
+    """Return the exit status of `amends check --strict` for a module that has the program's saga."""
+    module = ModuleType("checked_program")
+    module.saga = Application(program, Observed()).saga
+    sys.modules[module.__name__] = module
+    return CliRunner().invoke(app, ["check", "--strict", "--json", module.__name__], catch_exceptions=False).exit_code
+
+
+def main():
+    logging.disable()  # The faults cause many tracebacks.
     programs = pickle.load(sys.stdin.buffer)  # noqa: S301 - the test wrote it
-    pickle.dump([vars(rehearse(program)) for program in programs], sys.stdout.buffer)
+    results = [replace(rehearse(program), check_status=check_status(program)) for program in programs]
+    pickle.dump(results, sys.stdout.buffer)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,17 +1,28 @@
-"""Runs the programs under earlier releases too."""
+"""Runs the programs under earlier releases too. A program must do in this checkout what it did there."""
 
 import os
 import pickle
 import subprocess
 import sys
 from functools import partial
+from operator import gt, lt, ne
 from random import Random
 
 import pytest
 
 from amends.testing import run
-from tests.support.release import CHECKOUT, EIGHTH_RELEASE, NINTH_RELEASE, SEVENTH_RELEASE, python_path, release_tree
-from tests.verification.plain_asyncio import rehearsed
+from tests.support.release import (
+    CHECKOUT,
+    EIGHTH_RELEASE,
+    NINTH_RELEASE,
+    RELEASES,
+    SEVENTH_RELEASE,
+    TENTH_RELEASE,
+    python_path,
+    release_tree,
+)
+from tests.verification.plain_asyncio import rehearsed, situations
+from tests.verification.plain_asyncio.changes import Change, Comparison
 from tests.verification.plain_asyncio.comparison import (
     INTERRUPTING,
     OVERTAKEN,
@@ -19,11 +30,70 @@ from tests.verification.plain_asyncio.comparison import (
     differences,
     outcome_differences,
 )
+from tests.verification.plain_asyncio.failing_programs import (
+    draw_crowded_program,
+    draw_failing_program,
+    draw_parent_program,
+)
 from tests.verification.plain_asyncio.oracle import PlainBackend, draw_without_ties
 from tests.verification.plain_asyncio.programs import SAVEPOINTS, Node, Program, draw_cancelling_program, draw_program
-from tests.verification.plain_asyncio.rehearsed import Observed, rehearse
+from tests.verification.plain_asyncio.rehearsed import rehearse
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.compatibility, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.virtual_time, pytest.mark.timeout(1200)]
+
+ANY_END = dict.fromkeys(
+    ("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "warnings", "end_s"), ne
+)
+ACCEPTED_SINCE = {
+    TENTH_RELEASE: [
+        Change(
+            "A refused gRPC connection has sent nothing, so `rejects=` applies, and the saga takes another path.",
+            situations.met_refused_connection,
+            ANY_END,
+        ),
+        Change(
+            "A lagging replica also answers NOT_FOUND, so a compensation asks three times. It may then find its work.",
+            situations.asks_again_after_not_found,
+            {"end_s": lt, "effects": gt, "unproven": gt},
+        ),
+        Change(
+            "The first delay of failing calls grows with their number, instead of jumping to 5 s at 100 calls.",
+            situations.has_large_crowd,
+            {"end_s": gt, "crowd_end_s": gt},
+        ),
+        Change(
+            "A read leaves nothing to undo, so a function's rollback does not wait for it.",
+            situations.function_waited_for_read,
+            {"end_s": gt},
+        ),
+        Change(
+            "A read's unknown attempt cannot have caused its rejection, so a function acts on the first one.",
+            situations.function_retried_rejected_read,
+            ANY_END,
+        ),
+    ]
+}
+"""The intended differences from the latest release. `gt` lets a time, a set or a flag only decrease, and `lt` increase.
+
+Add an entry only if the release's result was wrong. Any other new behaviour must be opt-in.
+"""
+
+BREAKS_OF_0_9_0 = {
+    "compensation": Change("A stale NOT_FOUND left an effect.", situations.believes_stale_answer, {"effects": lt}),
+    "crowd": Change("Over 100 failing calls backed off for 5 s.", situations.has_large_crowd, {"crowd_end_s": lt}),
+    "read": Change("A rollback waited for a read.", situations.waits_for_read, {"end_s": lt}),
+    "parent": Change("An unproven child parked its parent.", situations.tried_child_lost_reply, {"needs_operator": lt}),
+}
+
+DRAWS = [
+    *[draw_failing_program] * 12,
+    *[draw_parent_program] * 5,
+    draw_crowded_program,
+    draw_program,
+    draw_cancelling_program,
+]
+CI_SEEDS = range(160)
+WEEKLY_SEEDS = [range(start, start + 160) for start in (160, 320, 480)]
 
 COMMITS = {"0.6.0": SEVENTH_RELEASE, "0.7.0": EIGHTH_RELEASE, "0.8.0": NINTH_RELEASE}
 MISSING_KINDS = {"0.6.0": {"reminder", "try_call", "race", "undo", *SAVEPOINTS}, "0.7.0": {*SAVEPOINTS}}
@@ -43,11 +113,57 @@ SLEEPS_THROUGH_AN_OUTAGE = Program(
 )
 
 
-def rehearse_under(release, programs):
-    environment = {**os.environ, "PYTHONPATH": python_path(release_tree(COMMITS[release]))}
+def rehearse_under(tree, programs):
+    environment = {**os.environ, "PYTHONPATH": python_path(tree), "PYTHONHASHSEED": "0"}
     command = [sys.executable, "-m", rehearsed.__name__]
     output = subprocess.check_output(command, input=pickle.dumps(programs), cwd=CHECKOUT, env=environment)
-    return [Observed(**fields) for fields in pickle.loads(output)]  # noqa: S301 - our own process wrote it
+    return pickle.loads(output)  # noqa: S301 - our own process wrote it
+
+
+def compare(earlier_tree, later_tree, seeds):
+    """Return the comparison of each seed's program. Both trees get a new process, so that no test can affect one."""
+    programs = [DRAWS[seed % len(DRAWS)](Random(seed)) for seed in seeds]
+    comparisons = map(
+        Comparison, programs, rehearse_under(earlier_tree, programs), rehearse_under(later_tree, programs)
+    )
+    return dict(zip(seeds, comparisons, strict=True))
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [CI_SEEDS, *(pytest.param(seeds, marks=pytest.mark.exhaustive) for seeds in WEEKLY_SEEDS)],
+    ids=lambda seeds: f"from-{seeds.start}",
+)
+def test_program_does_what_it_did_in_the_latest_release(seeds):
+    accepted = ACCEPTED_SINCE.get(RELEASES[-1], [])
+
+    comparisons = compare(release_tree(RELEASES[-1]), CHECKOUT, seeds)
+
+    broken = {seed: found for seed, each in comparisons.items() if (found := each.unexplained(accepted))}
+    assert broken == {}, f"seed {min(broken)}:\n{comparisons[min(broken)]}"
+
+    # Programs that all failed in the same way would agree too.
+    released = [each.before for each in comparisons.values()]
+    assert sum(each.state is None for each in released) < len(seeds) / 10
+    for aspect in ("state", "unproven", "needs_operator", "check_status"):
+        assert len({getattr(each, aspect) for each in released}) > 1, aspect
+
+
+@pytest.mark.exhaustive
+def test_seeds_of_ci_find_the_breaks_of_0_9_0():
+    """They find each break although the list of accepted changes names its cure, which has the other direction."""
+    accepted = ACCEPTED_SINCE.get(RELEASES[-1], [])
+
+    comparisons = compare(release_tree(NINTH_RELEASE), release_tree(TENTH_RELEASE), CI_SEEDS)
+
+    seeds_by_break = {
+        name: [
+            seed for seed, each in comparisons.items() if each.explained_by(change) & set(each.unexplained(accepted))
+        ]
+        for name, change in BREAKS_OF_0_9_0.items()
+    }
+    print(seeds_by_break)  # noqa: T201 - `-s` shows the seeds
+    assert all(seeds_by_break.values())
 
 
 def can_run(release, program):
@@ -69,14 +185,16 @@ def must_keep(release, program, expected, released):
     return plain is not None and not outcome_differences(plain, released)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", COMMITS)
 def test_program_keeps_the_outcome_of_a_release_or_gets_a_warning(release):
     """The rules for cancelling are those of 0.8.0, so no warning excuses a difference from that release."""
     draws = [draw_program] * 200 + [draw_cancelling_program] * 60
     drawn = [draw_without_ties(Random(seed), partial(can_run, release), draw) for seed, draw in enumerate(draws)]
+    tree = release_tree(COMMITS[release])
 
     problems = {}
-    for seed, released in enumerate(rehearse_under(release, [program for program, _ in drawn])):
+    for seed, released in enumerate(rehearse_under(tree, [program for program, _ in drawn])):
         program, expected = drawn[seed]
         if must_keep(release, program, expected, released):
             observed = rehearse(program)
@@ -91,10 +209,11 @@ def explains_a_change(report):
     return any(text in report for text in (WITHDRAWN, INTERRUPTING, OVERTAKEN))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("program", [PAYS_BOTH_PROVIDERS, SLEEPS_THROUGH_AN_OUTAGE], ids=["race", "outage"])
 def test_comparison_finds_a_silent_bug_of_0_7_0(program):
     expected = run(partial(PlainBackend().run, program))
-    (released,) = rehearse_under("0.7.0", [program])
+    (released,) = rehearse_under(release_tree(EIGHTH_RELEASE), [program])
 
     assert outcome_differences(expected, released)
     assert released.reports == []
