@@ -22,11 +22,13 @@ from cachetools import LRUCache
 from amends_coordinator.calls.fixed_channels import FixedChannels
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
+from amends_coordinator.calls.watching import read_report
 from amends_coordinator.core.guards import awaits_locks, is_suspended
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import LAUNCH, UNTIL_ROLES, FunctionPlan
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
+from amends_coordinator.core.model.reports import SILENT, Progress
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
 from amends_coordinator.core.settle import RepeatedResult
 from amends_coordinator.definitions.catalog import Catalog
@@ -54,11 +56,12 @@ if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger
 
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
-    from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
 
 __all__ = [
     "MAX_WAIT_S",
+    "SILENT",
     "Answer",
     "CallRequest",
     "CoordinatorHooks",
@@ -72,6 +75,8 @@ __all__ = [
     "RehearsedParticipant",
     "awaits_locks",
     "function_goes_on",
+    "is_stopping",
+    "read_report",
     "refused_settings",
     "sleeps_ending_before",
 ]
@@ -191,6 +196,9 @@ class RehearsedChannels(FixedChannels):
         if not repeats_for_s:
             return answer
         values = {field.name: getattr(answer, field.name) for field in fields(answer)}
+        if request.watcher is not None:
+            # Without a last report, the core waits for a heartbeat and then charges the stored answer, without repeats.
+            values["progress"] = answer.progress or Progress()
         charge_repeats = partial(with_skipped_retries, repeats_for_us=repeats_for_s * 1e6)
         return RepeatedResult(**values, charge_repeats=charge_repeats)
 
@@ -385,6 +393,11 @@ def function_goes_on(saga: Saga) -> bool:
     if is_suspended(saga, launch):
         return any(intent.wait_end_time for intent in saga.intents)
     return launch.state is not IntentState.PARKED
+
+
+def is_stopping(call: Intent) -> bool:
+    """Whether a call in flight is a long step's attempt that has ended, and whose handler has yet to stop."""
+    return not call.by_client and bool(call.attempts) and call.attempts[-1].end_time is not None
 
 
 def sleeps_ending_before(store: MemoryStore, time: Instant) -> Iterator[tuple[str, str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, TypeVar
 
@@ -25,6 +26,9 @@ T = TypeVar("T")
 
 UNWATCHED_S = 10.0
 """A coordinator that has not asked about an attempt by now is not going to."""
+
+report_hooks: ContextVar[tuple[Callable[[Reports], None], ...]] = ContextVar("amends_report_hooks", default=())
+"""A rehearsal's hooks. A long step calls them when it begins, and at the end of each report that lets it go on."""
 
 
 class Reports:
@@ -56,6 +60,12 @@ class Reports:
         self._reported_s = self._began_s
         self._is_watched = False
         self._permit_end_s = math.inf
+        self._hooks = report_hooks.get() if heartbeat_s else ()
+        self._call_hooks()
+
+    def _call_hooks(self) -> None:
+        for hook in self._hooks:
+            hook(self)
 
     @property
     def silent_s(self) -> float:
@@ -74,6 +84,7 @@ class Reports:
         if self.has_raised or self.must_stop or has_call_ended or now_s >= self._permit_end_s:
             self.has_raised = True
             raise StepStopped(f"step {self._step} must stop")
+        self._call_hooks()
 
     def _store(self, progress: object, checkpoint: object) -> None:
         """Keep both values or neither."""

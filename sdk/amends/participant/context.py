@@ -66,6 +66,7 @@ _required_values: Callable[[Mapping[str, Any]], tuple[str, ...]] = itemgetter(*R
 ABORT_REASON_LIMIT_BYTES = 512
 REPORT_INTERVAL_S = 0.5
 """`report_while` reports at least this often, so that it notices a request to stop."""
+REPORTING_TASK = "amends: report while a step waits"
 MAX_DEADLINE_S = 7 * 24 * 3600.0
 """A longer deadline means none: gRPC's sync server reports a missing deadline as billions of years."""
 
@@ -453,13 +454,19 @@ class StepContext:
         heartbeat_s = self.state.reports.heartbeat_s if self.state.reports else 0.0
         interval_s = min(heartbeat_s / 4, REPORT_INTERVAL_S) or REPORT_INTERVAL_S
 
-        task = asyncio.ensure_future(work)
-        try:
-            while not task.done():
+        async def keep_reporting() -> T:
+            while True:
+                await asyncio.sleep(interval_s)
                 self.report()
-                await asyncio.wait([task], timeout=interval_s)
-            return task.result()
+
+        task = asyncio.ensure_future(work)
+        reporting = asyncio.create_task(keep_reporting(), name=REPORTING_TASK)
+        try:
+            self.report()
+            await asyncio.wait([task, reporting], return_when=asyncio.FIRST_COMPLETED)
+            return reporting.result() if reporting.done() else task.result()
         finally:
+            reporting.cancel()
             if task.cancel():
                 await asyncio.wait([task])
 

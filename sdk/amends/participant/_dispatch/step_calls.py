@@ -109,8 +109,8 @@ class MalformedStepError(Exception):
 class StepCalls:
     """Runs the calls of one participant, at most `capacity` steps at a time (0 means unlimited).
 
-    `threads` is the size of the pool for sync handlers, or None on a sync server. With `virtual_time`, no `Watchdog`
-    runs, because it measures real time.
+    `threads` is the size of the pool for sync handlers, or None on a sync server. A rehearsal passes the
+    `virtual_time` by which a long step is silent. No `Watchdog` then runs, because it measures real time.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class StepCalls:
         in_flight: CallsInFlight,
         threads: int | None = None,
         exception_details: ExceptionDetails | None = None,
-        virtual_time: bool = False,
+        virtual_time: Callable[[], float] | None = None,
     ) -> None:
         arguments.check_type("participant", participant, str)
         self.participant = participant
@@ -130,7 +130,7 @@ class StepCalls:
 
         self._in_flight = in_flight
         self._keys = KeyMemory()
-        self.long_steps = LongSteps(self._keys, asyncio.get_running_loop().time if virtual_time else time.monotonic)
+        self.long_steps = LongSteps(self._keys, virtual_time or time.monotonic)
         self.limiter = Limiter(threads)
         self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)

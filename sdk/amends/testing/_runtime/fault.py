@@ -70,7 +70,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteSite:
-    """One ledger write of a saga.
+    """One ledger write of a saga. A write that only records the report of a long step has none.
 
     Attributes:
         saga_id: The saga's ID.

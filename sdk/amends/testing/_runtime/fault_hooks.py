@@ -19,7 +19,7 @@ from amends.testing._runtime.journal import (
     ResultReceived,
     Written,
 )
-from amends_coordinator.rehearsal import CoordinatorHooks, awaits_locks
+from amends_coordinator.rehearsal import CoordinatorHooks, awaits_locks, is_stopping
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -159,7 +159,7 @@ def _write_site(write: LedgerWrite) -> WriteSite:
             direction=Direction(intent.direction.value.lower()),
             state=intent.state.value,
             attempt=intent.attempt,
-            begins=intent.in_flight,
+            begins=intent.in_flight and not is_stopping(intent),
         )
         for intent in write.intents
         if not intent.waits_for

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import grpc
 import grpc.aio
 
+from amends._shared.long_steps import WATCH_PATH
 from amends.participant._dispatch.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
 from amends.testing._runtime.pacing import current_call
 from amends.testing._runtime.virtual_time import handling
@@ -35,11 +36,9 @@ class InProcessServer:
     Args:
         name: Prefix of task names.
         serve: Selects a handler, like `grpc.GenericRpcHandler.service`.
-        begin: Awaited before a handler runs.
+        begin: Awaited before a participant's handler runs. The coordinator has none, and the virtual clock makes no
+            allowance for its handlers.
         interceptors: Server interceptors, outermost first.
-
-    Attributes:
-        is_coordinator: Whether the handlers are the coordinator's. The virtual clock makes no allowance for them.
     """
 
     def __init__(
@@ -47,14 +46,13 @@ class InProcessServer:
         name: str,
         serve: Serve,
         *,
-        begin: Callable[[], Awaitable[None]],
+        begin: Callable[[], Awaitable[None]] | None = None,
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
     ) -> None:
         self._name = name
         self._begin = begin
         self._select = intercepted(serve, interceptors)
         self._running: dict[asyncio.Task[Any], None] = {}
-        self.is_coordinator = False
 
     def channel(self) -> InProcessChannel:
         """Create a channel to this server."""
@@ -62,10 +60,12 @@ class InProcessServer:
 
     async def unary(self, method: str, request: bytes, context: InProcessContext) -> bytes:
         """Run a unary handler, propagating its exceptions."""
-        await self._begin()
-        if self.is_coordinator:
+        # A question about a long step takes no turn, because it would wait for the very thread that it must stop.
+        if self._begin is None or method == WATCH_PATH:
             current_call.set(None)  # A handler may be the caller, but the coordinator's timers are not its own.
             return await self._unary(method, request, context)
+
+        await self._begin()
         left_s = context.time_remaining()
         deadline_s = None if left_s is None else asyncio.get_running_loop().time() + left_s
         with handling(deadline_s):
@@ -174,10 +174,6 @@ class InProcessChannel(grpc.aio.Channel):
 
 class CoordinatorChannel(InProcessChannel):
     """A channel that also carries the start stream."""
-
-    def __init__(self, server: InProcessServer) -> None:
-        super().__init__(server)
-        server.is_coordinator = True
 
     def stream_stream(
         self, method: str, request_serializer: Any = None, response_deserializer: Any = None, *_: Any, **__: Any

@@ -8,7 +8,8 @@ With no external work, the clock jumps at once. Otherwise three rules apply:
   move, and time that a thread spends running or waiting for a CPU is not silence.
 * Pending work that nobody waits for is a service, such as a server in a thread. It becomes a listener.
 * A handler may be waiting for a listener, or polling the real clock. Virtual time then slows down as it nears the
-  handler's timeout, and reaches it only after as much real time. Short waits stay almost free.
+  handler's timeout, and reaches it only after as much real time. Short waits stay almost free. While a long step
+  may be waiting for a listener, its heartbeat is such a timeout.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+from amends.participant.context import REPORTING_TASK
 from amends.testing._runtime.external_work import Activity, Descriptors, Threads, is_sleep
 from amends.testing._runtime.stacks import module_of, task_frames
 
 if TYPE_CHECKING:
     import selectors
     from collections.abc import Hashable, Iterable, Iterator
+
+    from amends.participant._reports import Reports
 
 HANDLER_SILENCE_S = 0.1
 """Real seconds of silence before pending work yields to a handler's sleep."""
@@ -94,6 +98,7 @@ class Call:
         task: The task that runs it.
         span: From its start to its deadline. For the main function, the allowance of its latest future.
         future: The latest future that the task created.
+        heartbeat: From a long step's latest report until it would be silent.
     """
 
     task: asyncio.Task[Any] | None = None
@@ -102,6 +107,8 @@ class Call:
     sleep_count: int = 0
     last_sleep_s: float = 0.0
     is_polling: bool = False
+    heartbeat: Span | None = None
+    checkpoint: bytes | None = None
 
     @property
     def awaits_own_future(self) -> bool:
@@ -118,6 +125,14 @@ class Call:
         if self.sleep_count > FREE_SLEEPS or is_slightly_shorter:
             self.is_polling = True
         self.last_sleep_s = delay_s
+
+    def reported(self, loop: asyncio.AbstractEventLoop, reports: Reports) -> None:
+        """Follow a long step, in any thread. One that reaches a new checkpoint was not polling the real clock."""
+        self.heartbeat = Span(loop.time(), loop.time() + reports.heartbeat_s)
+        if reports.checkpoint != self.checkpoint:
+            self.checkpoint = reports.checkpoint
+            self.sleep_count = 0
+            self.is_polling = False
 
 
 current_call: ContextVar[Call | None] = ContextVar("amends_call", default=None)
@@ -220,7 +235,9 @@ class Pacer:
             return
         task = asyncio.current_task(self._loop)
         call = self._caller(task)
-        if call is None and (_module_of_task(task) or module).startswith(_OWN_PACKAGES):
+        if task is not None and task.get_name() == REPORTING_TASK:
+            call = None  # It counts as a periodic task, which goes on beside a subprocess and so can stop it.
+        elif call is None and (_module_of_task(task) or module).startswith(_OWN_PACKAGES):
             return
 
         # The callback of `asyncio.sleep` has "cancel" in its name, but it is no timeout.
@@ -483,9 +500,12 @@ class Pacer:
 
             timers = [timer for timer in self._live_timers() if timer.call is call]
             # A call that sleeps waits for virtual time, and not for a listener.
-            if not call.is_polling and any(not timer.is_timeout for timer in timers):
+            is_asleep = any(not timer.is_timeout for timer in timers)
+            if is_asleep and not call.is_polling:
                 continue
             spans = [timer.span for timer in timers if timer.is_timeout]
+            if call.heartbeat is not None and has_sources and not is_asleep:
+                spans.append(call.heartbeat)
             if call.span is not None and (call is not self.main or call.awaits_own_future):
                 spans.append(call.span)
             for span in spans:

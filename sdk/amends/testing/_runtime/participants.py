@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -52,6 +53,7 @@ class Participant:
         new_worker: Creates the worker of a process that serves saga functions.
         interceptors: The user's interceptors, as for `ParticipantServer`.
         second_replica: The servicers of another process of this participant, which only a race calls.
+        now: The clock on which a long step is silent.
 
     Raises:
         InvalidParticipantError: A servicer cannot be served.
@@ -66,12 +68,14 @@ class Participant:
         new_worker: Callable[..., Worker],
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
         second_replica: Sequence[object] | None = None,
+        now: Callable[[], float] = time.monotonic,
     ) -> None:
         self.name = name
         self.workers: list[Worker] = []
         """One for each process that has served saga functions."""
         self._new_worker = new_worker
         self._interceptors = interceptors
+        self._now = now
         self._given = [(servicer, service) for servicer in servicers for service in read_servicer(servicer)]
         self._services = [service for _, service in self._given]
         self._threads = HandlerThreads(THREADS, pool_class=DaemonPool)
@@ -152,7 +156,7 @@ class Participant:
         self._threads.close()
 
     def _begin_process(self, services: Sequence[ServedService]) -> ServedCalls:
-        calls = StepCalls(self.name, capacity=0, in_flight=CallsInFlight(), threads=THREADS, virtual_time=True)
+        calls = StepCalls(self.name, capacity=0, in_flight=CallsInFlight(), threads=THREADS, virtual_time=self._now)
         if functions := saga_functions_of(services):
             self.workers.append(self._new_worker(functions, calls))
         return ServedCalls(calls, services=services, threads=self._threads)

@@ -21,10 +21,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 
 from amends._shared.threads import SharedPool
 from amends.errors import AmendsError
+from amends.participant._reports import report_hooks
 from amends.participant._runs.branches import current_branches
 from amends.testing._runtime.blocked_loop import LoopWatch
 from amends.testing._runtime.daemon_pool import DaemonPool
@@ -169,6 +171,7 @@ def handling(deadline_s: float | None) -> Generator[None]:
     span = None if deadline_s is None else Span(loop.time(), deadline_s)
     call = Call(asyncio.current_task(), span)
     current_call.set(call)
+    report_hooks.set((partial(call.reported, loop), *report_hooks.get()))
     loop.pacer.begin(call)
     try:
         yield
@@ -192,6 +195,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._longest_us = (LONGEST if longest is None else longest) // timedelta(microseconds=1)
         self._has_fixed_duration = longest is not None
         self._now_us = 0
+        self._busy_us = 0
         self._moved_at_s = time.monotonic()
         self._turns: deque[tuple[asyncio.Future[None], bool]] = deque()
         self._deadlocks = Counter[str]()
@@ -204,6 +208,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         """Return the virtual seconds since the run began."""
         return self._now_us / MICROS
+
+    def idle_time(self) -> float:
+        """Return the virtual seconds that have passed while no external work was pending.
+
+        A long step's silence counts on this clock. Another task's sleep may move the usual one by many heartbeats
+        between two reports of a healthy thread.
+        """
+        return (self._now_us - self._busy_us) / MICROS
 
     def create_future(self) -> asyncio.Future[Any]:
         """Create a future, and record who waits for it."""
@@ -336,7 +348,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             may_move = pacer.real_s_before(when_s) <= 0
         if may_move:
             self._check_deadlines(when_s)
-            self.jump(delay_s)
+            self.jump(delay_s, is_busy=is_pending)
         return may_move
 
     def _check_deadlines(self, when_s: float) -> None:
@@ -382,15 +394,18 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if not self._has_fixed_duration:
             self._longest_us += round(idle_s * MICROS)
 
-    def jump(self, delay_s: float | None) -> None:
-        """Advance the clock by `delay_s`, which is None if no timer is set.
+    def jump(self, delay_s: float | None, *, is_busy: bool = False) -> None:
+        """Advance the clock by `delay_s`, which is None if no timer is set. `is_busy` leaves `idle_time` as it is.
 
         Raises:
             StuckError: The run deadlocked or exceeded its virtual duration.
         """
         if delay_s is None:
             raise StuckError(f"deadlock: all tasks are waiting and no timer is set.\n{format_waits(self)}")
-        self._now_us += max(1, math.ceil(delay_s * MICROS - 1e-3))
+        delay_us = max(1, math.ceil(delay_s * MICROS - 1e-3))
+        self._now_us += delay_us
+        if is_busy:
+            self._busy_us += delay_us
         self._moved_at_s = time.monotonic()
         if self._now_us > self._longest_us:
             too_long = timedelta(microseconds=self._longest_us)
