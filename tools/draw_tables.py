@@ -30,7 +30,7 @@ from sqlalchemy.schema import CreateIndex, CreateTable
 from amends import Saga, barrier
 from amends._shared import headers
 from amends.testing._matrix.cases import cases_of
-from amends.testing._matrix.catalogue import WEBHOOK
+from amends.testing._matrix.catalogue import RESUMED, STOPPED_AT_REPORT, WEBHOOK
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.transitions import INTENT_TRANSITIONS, SAGA_TRANSITIONS
 from amends_coordinator.grpc_api.errors import RULES
@@ -212,6 +212,9 @@ def faults() -> str:
     waits = (*cases_of(trip), *cases_of(sleeper))
     calls |= {(f"`{case.fault}`", case.story): {case.call} for case in waits if case.call in ("signal", "sleep")}
     calls |= {(f"`{fault.name}`", fault.story): {"signal with a [`Webhook`](#webhooks)"} for fault in WEBHOOK}
+    calls[f"`{STOPPED_AT_REPORT.name}`", STOPPED_AT_REPORT.story] = {"action with a [heartbeat](#long-steps)"}
+    for fault in RESUMED:
+        calls[f"`{fault.name}`", fault.story] = {"action or compensation with a [heartbeat](#long-steps)"}
     rows = ((*fault, "all" if found == every_call else ", ".join(sorted(found))) for fault, found in calls.items())
     return table(("Fault", "What happens", "Calls"), rows)
 

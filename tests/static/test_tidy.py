@@ -106,6 +106,7 @@ EMBEDS_COORDINATOR = frozenset(
     for name in (
         "_matrix/faults",
         "_matrix/point_faults",
+        "_matrix/report_faults",
         "_runtime/fault_hooks",
         "_runtime/participants",
         "_runtime/rehearsal",

@@ -80,6 +80,23 @@ WEBHOOK_ADVICE = {
 }
 """By fault, for a failed case in which a webhook ran."""
 
+LONG_STEP_ADVICE = {
+    "stop-after-report": (
+        "A stopped step has done part of its work, and its compensation gets no response. Find that work by the "
+        "action's key or the request. Let StepStopped propagate, and end subprocesses and tasks in a `finally` block."
+    ),
+    "resume-from-older-checkpoint": (
+        "A retry begins at a checkpoint that may be old, in a process without the earlier attempt's variables. Make "
+        "each piece safe to repeat, report a checkpoint only after its work is stored, and keep that work at a stop."
+    ),
+    "hang-after-report": (
+        "An async step that hangs is cancelled in the middle of a piece, so report a checkpoint only after its work is "
+        "stored. A thread may wake after its retry and do one more piece, so neither that piece nor its cleanup may "
+        "harm the retry's work."
+    ),
+}
+"""By fault, for a failed case."""
+
 _ADVICE = {
     "[HISTORY_MISMATCH]": NOT_DETERMINISTIC,
     "the function cannot roll back": LATE_REJECTION,

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from amends._definition.functions import has_barrier_lookup
+from amends._definition.proto_files import heartbeat_s
 from amends._definition.saga import Saga, timeout_of
 from amends._definition.steps import Step, StepKind, ancestors_of, child_of
 from amends._shared.saga_functions import LAUNCH_STEP
@@ -22,6 +23,7 @@ from amends.v1 import annotations_pb2
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from amends._definition.steps import StepCall
     from amends.testing._matrix.catalogue import FaultKind
     from amends.testing._matrix.invariants import History, ObservedCall
     from amends.testing._matrix.point_faults import Visit
@@ -42,7 +44,8 @@ EITHER = frozenset({COMMITTED, COMPENSATED})
 NO_FAULT = "no-fault"
 REPLAYED = "replayed"
 
-TRANSIENT_FAULTS = frozenset(fault.name for fault in (*catalogue.TRANSIENT, *catalogue.SIGNAL_DELIVERED)) | {REPLAYED}
+_TRANSIENT = (*catalogue.TRANSIENT, *catalogue.SIGNAL_DELIVERED, *catalogue.RESUMED)
+TRANSIENT_FAULTS = frozenset(fault.name for fault in _TRANSIENT) | {REPLAYED}
 
 SHORT_TIMEOUT_S = 60.0
 """A saga whose sleeps leave less of its timeout may roll back on a transient fault."""
@@ -388,14 +391,14 @@ class Cases:
 
     def _actions(self, step: AnyStep) -> Iterator[FaultCase]:
         in_doubt = EITHER if self._can_roll_back(step) else FORWARD
-        for fault in catalogue.TRANSIENT:
+        for fault in (*catalogue.TRANSIENT, *_if_long(step.action, *catalogue.RESUMED)):
             yield self._case(step, ACTION, fault, FORWARD if self._survives(step, fault) else EITHER)
         if not step.options.at_most_once:  # such a step has one attempt, which reaches one replica
             race = catalogue.DUPLICATE_RACES
             yield self._case(step, ACTION, race, FORWARD if self._survives(step, race) else EITHER)
         yield self._case(step, ACTION, catalogue.LOST_THEN_REJECTED, FORWARD if self._outlasts_faults(step) else EITHER)
 
-        for fault in (*catalogue.UNSETTLED, *catalogue.ABORTED):
+        for fault in (*catalogue.UNSETTLED, *catalogue.ABORTED, *_if_long(step.action, catalogue.STOPPED_AT_REPORT)):
             yield self._case(step, ACTION, fault, in_doubt)
         if self._can_roll_back(step) and step.kind is not StepKind.PIVOT:
             yield self._case(step, ACTION, catalogue.ABORTED_THEN_LATE, EITHER)
@@ -457,7 +460,7 @@ class Cases:
 
         others = (catalogue.LATE_UNDO, *catalogue.UNTIL_PARKED, catalogue.ABORTED_DURING, catalogue.DUPLICATE_RACES)
         if 0 not in self._rejected(step):
-            for fault in (*catalogue.TRANSIENT, *others):
+            for fault in (*catalogue.TRANSIENT, *others, *_if_long(step.compensation, *catalogue.RESUMED)):
                 yield self._case(step, COMPENSATION, fault, BACK, before=rolled_back)
 
         if not step.has_action or child_of(step) or self._has_lookup(step):
@@ -478,7 +481,8 @@ class Cases:
     def _once_compensated(self, step: AnyStep) -> Iterator[FaultCase]:
         rolled_back = self.any_rollback() if self._end == COMMITTED else tuple
         if rolled_back is not None:
-            for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED, catalogue.DUPLICATE_RACES):
+            resumed = _if_long(step.action, *catalogue.RESUMED)
+            for fault in (*catalogue.TRANSIENT, *catalogue.UNTIL_PARKED, catalogue.DUPLICATE_RACES, *resumed):
                 yield self._case(step, ACTION, fault, BACK, before=rolled_back)
 
     def any_rollback(self) -> InjectorFactory | None:
@@ -588,6 +592,11 @@ def _handler_cases(cases: Sequence[FaultCase]) -> Iterator[FaultCase]:
         troubles = _both(partial(fault.injectors, step, ACTION), start.troubles)
         aimed = replace(start, step=step, call=ACTION, fault=fault.name, story=fault.story)
         yield replace(aimed, troubles=troubles, setup=start.troubles)
+
+
+def _if_long(step_call: StepCall | None, *kinds: FaultKind) -> Sequence[FaultKind]:
+    """Return these faults if the call's method has a heartbeat."""
+    return kinds if step_call is not None and heartbeat_s(step_call.call.method.descriptor) else ()
 
 
 def _both(first: InjectorFactory, second: InjectorFactory) -> InjectorFactory:

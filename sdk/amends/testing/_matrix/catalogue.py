@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from amends.testing._matrix import faults
+from amends.testing._matrix import faults, report_faults
 from amends.testing._matrix.faults import Delivery, Injector, WritePoint
 
 InjectorFactory: TypeAlias = Callable[[str, str], tuple[Injector, ...]]
@@ -222,6 +222,21 @@ LATE_UNDO = FaultKind(
     "the first request is held back and arrives after the saga's end",
     _once(faults.RequestLate),
 )
+
+STOPPED_AT_REPORT = FaultKind(
+    "stop-after-report",
+    "the saga is aborted midway, and the step's second report raises `StepStopped`",
+    _once(report_faults.StopsAtReport),
+)
+RESUMED = (
+    FaultKind(
+        "resume-from-older-checkpoint",
+        "the participant restarts at the step's second checkpoint, and the retry gets the first",
+        _once(report_faults.LosesCheckpoint),
+    ),
+    FaultKind("hang-after-report", "the step hangs after its second report", _once(report_faults.Hangs)),
+)
+"""The transient faults that only a call with a heartbeat gets."""
 
 
 def _signal(delivery: Delivery) -> InjectorFactory:

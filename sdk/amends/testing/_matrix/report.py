@@ -14,7 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from amends._shared.saga_functions import LAUNCH_STEP
-from amends.testing._matrix.advice import EFFECT_OUTSIDE_STEP, EFFECT_STAYS, LATE_REQUEST, WEBHOOK_ADVICE, advice_for
+from amends.testing._matrix.advice import (
+    EFFECT_OUTSIDE_STEP,
+    EFFECT_STAYS,
+    LATE_REQUEST,
+    LONG_STEP_ADVICE,
+    WEBHOOK_ADVICE,
+    advice_for,
+)
 from amends.testing._matrix.webhooks import WEBHOOK_NOTE
 from amends.testing._matrix.world import checks_in_thread, in_thread
 from amends.testing._runtime.virtual_time import StuckError
@@ -122,6 +129,8 @@ class Result:
 
         if fault in WEBHOOK_ADVICE and WEBHOOK_NOTE in self.timeline:
             yield WEBHOOK_ADVICE[fault]
+        if fault in LONG_STEP_ADVICE and self.met:
+            yield LONG_STEP_ADVICE[fault]
         has_only_replays = fault in ("no-fault", "replayed") and LAUNCH_STEP in self.timeline
         if has_only_replays and has_failed_check:
             yield EFFECT_OUTSIDE_STEP
