@@ -122,12 +122,14 @@ class Application:
 
     def _add_steps(self):
         service = self.service
+        has_faults = any(node.faults for node in self._nodes.values())
+        options = {"rejects": ProviderError} if has_faults else {}  # Release 0.6.0 lacks this option.
 
-        @service.step(rejects=ProviderError)
+        @service.step(**options)
         async def work(job: Job) -> Job:
             return await self._act(job)
 
-        @service.step(rejects=ProviderError)
+        @service.step(**options)
         async def write(job: Job) -> Job:
             return await self._act(job)
 
