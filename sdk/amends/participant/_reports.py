@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, TypeVar
@@ -12,7 +13,7 @@ from google.protobuf.message import DecodeError
 from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends._definition.payloads.public_json import public_json
 from amends._shared.long_steps import CHECKPOINT_LIMIT_BYTES
-from amends.errors import DefinitionError, UnreadablePayloadError
+from amends.errors import DefinitionError, UnreadablePayloadError, WrongMessageError
 from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptResponse
 from amends.participant._wire import log
 from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, StepStopped, TryLater, leaves_of
@@ -56,6 +57,7 @@ class Reports:
         self._step = step
         self._now = now
         self._progress = ""
+        self._read_kind: type | None = None
         self._began_s = now()
         self._reported_s = self._began_s
         self._is_watched = False
@@ -90,12 +92,32 @@ class Reports:
         """Keep both values or neither."""
         text = self._progress if progress is None else public_json(progress, f"the progress of step {self._step}")
         if checkpoint is not None:
-            self.checkpoint = _encoded(checkpoint, f"the checkpoint of step {self._step}")
+            self.checkpoint = self._encoded(checkpoint)
         self._progress = text
+
+    def _encoded(self, checkpoint: object) -> bytes:
+        what = f"the checkpoint of step {self._step}"
+        message = None
+        if self._read_kind is not None and isinstance(checkpoint, dict | list | tuple | set | int):
+            # The value alone does not say that it is a `TypedDict`, a `list[str]` or a `float`. Its reader does.
+            with suppress(WrongMessageError):
+                message = to_message(self._read_kind, checkpoint, what)
+        if message is None:
+            message_class(type(checkpoint), what)  # Its error names the checkpoint.
+            message = to_message(type(checkpoint), checkpoint, what)
+
+        data = message.SerializeToString(deterministic=True)
+        if len(data) > CHECKPOINT_LIMIT_BYTES:
+            raise DefinitionError(
+                f"{what} has {len(data):,} bytes, and the limit is {CHECKPOINT_LIMIT_BYTES}: report a position, such "
+                "as a count or an id, and keep the data elsewhere"
+            )
+        return data
 
     def read_checkpoint(self, kind: type[T]) -> T | None:
         """See `StepContext.last_checkpoint`."""
         message_type = message_class(kind, f"the checkpoint of step {self._step}")
+        self._read_kind = kind
         if self.checkpoint is None:
             return None
         try:
@@ -140,17 +162,6 @@ class Reports:
 def _is_clean_stop(error: BaseException) -> bool:
     """Whether a stopped handler raised nothing but that stop, or a refusal. A task group may have wrapped it."""
     return all(isinstance(leaf, StepStopped | NotDone) for leaf in leaves_of(error))
-
-
-def _encoded(checkpoint: object, what: str) -> bytes:
-    message_class(type(checkpoint), what)  # Its error names the checkpoint.
-    data = to_message(type(checkpoint), checkpoint, what).SerializeToString(deterministic=True)
-    if len(data) > CHECKPOINT_LIMIT_BYTES:
-        raise DefinitionError(
-            f"{what} has {len(data):,} bytes, and the limit is {CHECKPOINT_LIMIT_BYTES}: report a position, such as a "
-            "count or an id, and keep the data elsewhere"
-        )
-    return data
 
 
 @lru_cache(maxsize=256)

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import TypedDict
 
 import pytest
 from pydantic import BaseModel, SecretStr
@@ -430,6 +431,43 @@ async def test_invalid_report_is_refused_and_keeps_the_earlier_one(arguments, pr
         await handle.wait()
 
     assert seen == list(range(1, CHUNKS + 1))
+
+
+class Position(TypedDict):
+    table: str
+    row: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (int, 0),
+        (str, ""),
+        (float, 3),
+        (list[str], ["a"]),
+        (tuple[str, int], ("a", 2**60)),
+        (dict, {"row": 3}),
+        (Position, {"table": "a", "row": 3}),
+        (Copied, Copied(percent=0)),
+    ],
+)
+@on_virtual_time
+async def test_next_attempt_reads_the_checkpoint_as_it_was_reported(kind, value, monkeypatch):
+    seen = []
+
+    async def fail_once(name):
+        step = current_step()
+        seen.append(step.last_checkpoint(kind))
+        if step.attempt == 1:
+            step.report(checkpoint=value)
+            raise ConnectionError
+
+    monkeypatch.setattr(restore, "function", fail_once)
+
+    async with started(restore) as (_, handle):
+        await handle.wait()
+
+    assert seen == [None, value]
 
 
 @on_virtual_time
