@@ -98,7 +98,7 @@ class Reports:
     def _encoded(self, checkpoint: object) -> bytes:
         what = f"the checkpoint of step {self._step}"
         message = None
-        if self._read_kind is not None and isinstance(checkpoint, dict | list | tuple | set | int):
+        if self._read_kind is not None and type(checkpoint) in (dict, list, tuple, set, int):
             # The value alone does not say that it is a `TypedDict`, a `list[str]` or a `float`. Its reader does.
             with suppress(WrongMessageError):
                 message = to_message(self._read_kind, checkpoint, what)
