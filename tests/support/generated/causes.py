@@ -2,7 +2,7 @@
 
 import math
 
-from tests.support.generated.scenario import EXACT_GUARDS, NEVER
+from tests.support.generated.scenario import EXACT_GUARDS, LONG_TIMEOUT_S, NEVER, PIECE_S
 
 INTERRUPTIONS = ("crash", "ledger_outage", "lose_write_reply", "processes", "restore", "clock_correction")
 """Prefixes of the incidents that can leave a call in flight without an outcome. "processes" is the chaos test."""
@@ -67,6 +67,13 @@ class Causes:
         """Whether a grant or the end of a wait for locks can be late, or seem so."""
         return bool(self.is_interrupted or self.can_shorten_timers or self._scenario.capacity)
 
+    def can_detach_handler(self, step):
+        """Whether a handler can run without noticing that its call has ended, so that it cannot stop in time."""
+        return "crash_leaving_calls" in self._kinds or any(fault.kind in ("late", "duplicate") for fault in step.faults)
+
+    def _outlasts_timeout(self, step):
+        return step.has_pieces and step.polls * PIECE_S + 0.1 >= (step.timeout_s or LONG_TIMEOUT_S)
+
     def can_miss_signal(self, step):
         """A child gets its signals only after its operator has found it."""
         return self._is_relative or step.signal_s is None or step.signal_s + self._stall_s() >= step.wait_s
@@ -91,7 +98,8 @@ class Causes:
             return True
 
         lost = max((fault.count for fault in faults), default=0) + (step.behavior == "fail") + (step.codes == "removed")
-        lost += self._restart_count(step)
+        lost += self._restart_count(step) + (step.behavior == "hang")
+        lost += step.at_most_once and self._outlasts_timeout(step)  # Any other step resumes at no cost.
         has_one_chance = step.at_most_once or step.window_s or step.conflicts or self._outlives_service_window(step)
         has_small_budget = step.retry or step.form == "poll"
         return (
@@ -118,6 +126,8 @@ class Causes:
         behaviors = {step.behavior, step.undo_behavior}
         if step.form == "effect" and self.can_fail(step):
             return True
+        if step.has_pieces and (step.behavior not in ("", "abort") or self._outlasts_timeout(step)):
+            return True  # After a checkpoint, even a refusal is unknown.
         return bool(step.faults or "fail" in behaviors or step.codes == "removed" or self.can_lose(step))
 
     def can_lose(self, step):
@@ -162,6 +172,8 @@ class Causes:
         """Whether any call of the step can need an operator."""
         if step.is_timer:
             return step.form == "sleep" and self.can_fail(step)
+        if step.has_pieces and (step.undo == "ticket" or step.on_unknown == "PARK"):
+            return True  # A rollback stops the step, which then has no outcome and no response.
         is_refused = step.undo_behavior == "reject" or self._meets_old_instance(step)  # its action may have no row
         return self.can_fail(step) or self.can_be_unknown(step) or is_refused or step.defers_undo
 
@@ -204,6 +216,7 @@ class Causes:
             return SHORT_BUDGET_S + (step.timeout_s or 5) + 2 * SLACK_S  # however long the outage lasts
         else:
             wait_s = 3_600 if step.faults or step.behavior or step.codes or self.can_fail(step) else 1
+            wait_s += step.polls * (PIECE_S + 2 * self._outlasts_timeout(step)) if step.has_pieces else 0
 
         outages = [each for each in self._scenario.incidents if each.participant == step.participant]
         return wait_s + sum(2 * each.duration_s + SLACK_S for each in outages)

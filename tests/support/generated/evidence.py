@@ -15,7 +15,8 @@ class Row(NamedTuple):
     Attributes:
         kind: "do" and "undo" change the business data. "seen" is a request that arrived, or an effect's block that
             began. "void" blocks a key at the provider. "wrong" is a request with a wrong key or header.
-            "notice" is what a dead letter handler was told.
+            "notice" is what a dead letter handler was told. A "piece" is part of a long step's work: its ticket is its
+            number, and its detail is its attempt or `WOKE`. "cleared" removes the pieces before it.
         ticket: The id of the effect. Each execution gets a new one.
         detail: The values that the request copied from elsewhere, or `BY_HAND`.
     """
@@ -30,6 +31,7 @@ class Row(NamedTuple):
 
 
 BY_HAND = "by hand"
+WOKE = "woke"
 
 
 def live_tickets(rows):

@@ -28,7 +28,7 @@ The rules, by the names that a violation prints:
 * `unfinished`: the saga or its client had work left at the end of the run.
 
 `relatives` has the rules for children and dead letter handlers, `locks` those for sagas that share a lock, and `reruns`
-those between a saga and its rerun.
+those between a saga and its rerun. `long_steps.oracle` has those for the work of long steps.
 """
 
 import math
@@ -38,6 +38,7 @@ from typing import NamedTuple
 from tests.support.generated.causes import Causes
 from tests.support.generated.evidence import BY_HAND, live_tickets
 from tests.support.generated.locks import LOCK_TIMED_OUT, Contender, Work, check_locks
+from tests.support.generated.long_steps.oracle import check_pieces
 from tests.support.generated.relatives import Relatives
 from tests.support.generated.reruns import check_rerun, may_abort_rerun
 from tests.support.generated.scenario import LONGEST_DELAY_S, NEVER, UNGUARDED, ancestors, call_of
@@ -170,7 +171,7 @@ class Oracle:
             return [("lost-saga", "the coordinator does not know it")] if began else []
 
         found = [*self._check_replies(), *self._check_requests(), *self._check_rollback(), *self._check_letters()]
-        found += self._check_refused_aborts()
+        found += [*self._check_refused_aborts(), *check_pieces(self._evidence, self._all_rows, self._causes)]
         for step in self._saga.steps:
             for name in step.names:
                 found += self._check_effects(step, name)
@@ -644,7 +645,7 @@ class Oracle:
 
     def _check_unproven(self):
         """`unproven` needs an unclaimed step or an unknown outcome without a barrier, or it would excuse anything."""
-        steps = [step for step in self._saga.steps if step.form not in READ_FORMS]
+        steps = [step for step in self._saga.steps if step.form not in READ_FORMS or step.has_pieces]
         causes = self._causes
         weak = [s for s in steps if not causes.is_exact(s) or s.form == "effect" or s.window_s or s.settle_delay_s]
         is_assumed = any(self._may_leave_unclaimed(number) for number in self._evidence.committers)

@@ -34,6 +34,12 @@ ANSWERS = {"count": 0, "flag": False, "text": "", "lines": []}
 
 LONGEST_DELAY_S = 12
 """The network delivers every request within this time, or never."""
+HEARTBEAT_S = 1
+PIECE_S = 0.8
+"""A long step reports after each piece of its work, which takes this long."""
+LONG_TIMEOUT_S = 8
+HANG_S = 9
+"""A long step that hangs wakes after this time, and does one more piece."""
 NEVER = 1_000
 """A count of attempts or polls that no run reaches."""
 HANDLER = "on_dead_letter"
@@ -75,7 +81,8 @@ class Step:
         declares_guarantee: The step repeats the guarantee even if its service declares it.
         checks_response: The step has a `rejected_if` even if its participant never declines.
         behavior: The action does "reject", "decline" in its response, ask to "try_later", "fail" after its work, or
-            "abort" the saga. An effect can also "hang". A sleep with "reject" reads a time beyond any timeout.
+            "abort" the saga. An effect or a long step can also "hang". A sleep with "reject" reads a time beyond any
+            timeout.
         attempts: Which attempts show `behavior`: "all", the "first" or the "retries". For an effect these are runs.
             With "first_child" all do, except in a child that an operator's retry started. With "original" all do,
             except in a rerun.
@@ -88,13 +95,14 @@ class Step:
         continues: The wait continues on its timeout.
         signal_s: When the client sends the signal, or None for never.
         pending_s: When the client sends signals that are no answer. With any, the wait has `until=`.
-        polls: The number of the first poll that finds the operation done.
+        polls: The number of the first poll that finds the operation done, or the number of a long step's pieces.
         parallel: The client runs this step concurrently with the previous one.
         caller: The client asks "twice" from two tasks. Or it cancels its call, and then "repeats" or "abandons" it.
         optional: The client continues if the step is rejected.
         child: The saga that is the action. The step's participant and faults then concern only the compensation.
         detached: The step only starts `child`.
         undo_child: The saga that is the compensation.
+        is_long: The action has a heartbeat, and so has an explicit compensation. See `long_steps`.
     """
 
     name: str
@@ -144,6 +152,12 @@ class Step:
     detached: bool = False
     undo_child: "Saga | None" = None
     pending_s: tuple[float, ...] = ()
+    is_long: bool = False
+
+    @property
+    def has_pieces(self):
+        """Whether the step works in pieces, with checkpoints. Behind a barrier, a long step is one transaction."""
+        return self.is_long and self.guard != "barrier"
 
     @property
     def is_timer(self):
@@ -345,6 +359,11 @@ class Scenario:
     retention_s: float | None = None
     declares: bool = False
     has_limits: bool = False
+
+    @property
+    def has_long_steps(self):
+        sagas = (saga for saga in self.sagas if isinstance(saga, Saga))  # The others are saga functions.
+        return any(step.is_long for saga in sagas for step in saga.all_steps())
 
 
 def ancestors(steps, step):

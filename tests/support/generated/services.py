@@ -3,6 +3,7 @@
 from amends.participant._dispatch.services import descriptors_of, read_servicer
 from amends.v1.registry_service_pb2 import RegisterParticipantRequest
 from tests.support.generated import protobuf
+from tests.support.generated.long_steps.service import long_methods, long_service_of
 from tests.support.generated.participants import service_of
 from tests.support.generated.scenario import PARTICIPANTS, PROTOBUF_GUARDS, STATIC
 
@@ -17,6 +18,8 @@ def is_protobuf(step):
 
 def methods_of(step):
     """Return the steps of the service that a generated step calls, by name."""
+    if step.is_long:
+        return long_methods(step.guard)
     return (_METHODS if is_protobuf(step) else _FUNCTIONS)[step.guard]
 
 
@@ -25,11 +28,13 @@ def payload_of(step, value):
     return protobuf.to_protobuf(value) if is_protobuf(step) else value
 
 
-def services_of(database, *, declares=False, has_limits=False):
+def services_of(database, *, declares=False, has_limits=False, has_long_steps=False):
     guards = PARTICIPANTS[database.participant]
     function_guards = () if database.participant == STATIC else guards
     options = {"declares": declares, "has_limits": has_limits}
     functions = [service_of(database, guard, **options).service for guard in function_guards]
+    if has_long_steps and function_guards:
+        functions += [long_service_of(database, guard).service for guard in ("key", "barrier")]
     return functions + [protobuf.servicer_of(database, guard) for guard in guards if guard in PROTOBUF_GUARDS]
 
 

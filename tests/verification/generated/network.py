@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from unittest.mock import patch
 from zlib import crc32
 
@@ -30,6 +31,7 @@ class Network(NoFault):
         lose_request, late: The call times out. The participant never gets it, or gets it seconds later.
         duplicate: A copy arrives seconds later. No coordinator could see that, so unguarded participants are spared.
         refuse, unimplemented, reject, data_loss: The call fails without running.
+        cut: The connection breaks within two seconds, if a long step is still working.
         crash: The coordinator dies once the participant has run the call.
 
     An attempt that is turned away comes again with the same number, and meets its fault then.
@@ -75,13 +77,21 @@ class Network(NoFault):
             return UNDELIVERED[kind]
         if kind in ("late", "duplicate"):
             self.rehearsal.later(_delayed(send, 0.1 + self._fraction(name) * (LONGEST_DELAY_S - 1)))
-        answer = None if kind in ("late", "lose_request") else await send()
+        answer = await self._delivered(kind, name, send)
         if kind == "crash":
             self.rehearsal.kill()
         if answer is None or kind in ("lose_reply", "crash"):
             await asyncio.Event().wait()
         await asyncio.sleep(self._latency_s(f"{name} reply"))
         return RESET if kind == "reset" else answer
+
+    async def _delivered(self, kind, name, send):
+        """Return the answer, or None if the request does not arrive now."""
+        if kind != "cut":
+            return None if kind in ("late", "lose_request") else await send()
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(send(), 2 * self._fraction(f"{name} cut"))
+        return RESET
 
     async def write(self, site, commit):
         kinds = self._count("write")

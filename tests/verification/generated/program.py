@@ -1,7 +1,7 @@
 """Runs seeded random sagas on the real engine under random faults, and checks the participants' data.
 
 Every third seed also compares a pair: one saga run whole, and with a run of its steps in a child saga.
-The same seeds run saga functions, and so does every seventh.
+The same seeds run saga functions, and so does every seventh. Every fifth seed runs sagas with long steps too.
 """
 # ruff: noqa: T201 - this is a command line program
 
@@ -18,6 +18,7 @@ from tests.support.generated.draw import draw_scenario, has_locks
 from tests.support.generated.evidence import count_outcomes, untested_features
 from tests.support.generated.functions.draw import draw_function_scenario, draw_killed_scenario, draw_rare_scenario
 from tests.support.generated.locks import WAITER_COUNTS, count_waiters
+from tests.support.generated.long_steps.draw import draw_long_scenario
 from tests.support.generated.shrink import decode, describe, encode, has_functions, shrink
 from tests.verification.generated.functions import simulate_functions
 from tests.verification.generated.nesting import compare
@@ -29,8 +30,10 @@ FULL_SEEDS = 300
 PAIR_EVERY = 3
 FUNCTIONS_EVERY = 3
 RARE_EVERY = 7
+LONG_EVERY = 5
 KILLS_EVERY = 30
 """One seed in this many kills its function at every point, which costs several times as much."""
+LONG_COUNTS = ("sagas", "committed", "compensated", "unproven", "dead_letters")
 
 
 def runs_functions(seed):
@@ -153,6 +156,15 @@ def report_functions(seeds, options):
     return totals, rules
 
 
+def report_long_steps(seeds, options):
+    """Run sagas with long steps and print their counts. Return those, and the violations of each rule."""
+    seeds = [seed for seed in seeds if options.only_long_steps or seed % LONG_EVERY == 0]
+    totals, rules = add_up(run_seeds(draw_long_scenario, seeds, options))
+    counts = {name: totals[name] for name in LONG_COUNTS}
+    print_counts("long steps", counts)
+    return counts, rules
+
+
 def print_counts(title, counts):
     print(f"{title}:", *(f"{name}={count}" for name, count in counts.items()))
 
@@ -176,6 +188,7 @@ def parse_options(arguments):
     parser.add_argument("--only-pairs", action="store_true", help="run only the comparison with child sagas")
     parser.add_argument("--only-locks", action="store_true", help="run only the declared sagas with locks")
     parser.add_argument("--only-functions", action="store_true", help="run only saga functions, in every seed")
+    parser.add_argument("--only-long-steps", action="store_true", help="run only sagas with long steps, in every seed")
     parser.add_argument("--replay-pair", type=int, metavar="SEED", help="run one pair, and show every call and write")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
@@ -204,9 +217,10 @@ def main(arguments=None) -> int:
     pairs = in_workers(check_pair, [seed for seed in other_seeds if seed % PAIR_EVERY == 0], options.workers)
     if options.only_pairs:
         return int(bool(report_pairs(pairs)))
-    if options.only_functions:
-        functions, rules = report_functions(other_seeds, options)
-        return report_verdict(functions["sagas"], rules)
+    if options.only_functions or options.only_long_steps:
+        report = report_functions if options.only_functions else report_long_steps
+        counts, rules = report(other_seeds, options)
+        return report_verdict(counts["sagas"], rules)
 
     totals, rules = add_up(run_seeds(draw_scenario, seeds, options))
     saga_count = totals.pop("sagas", 0)
@@ -215,6 +229,11 @@ def main(arguments=None) -> int:
     print_counts("outcomes", totals)
 
     functions, function_rules = report_functions(other_seeds, options)
-    untested = report_untested({"lock waiters": waiters, "outcomes": totals, "functions": functions}, options)
+    long_steps, long_rules = report_long_steps(other_seeds, options)
+    saga_count += functions["sagas"] + long_steps["sagas"]
+    rules += function_rules + long_rules
+
+    lines = {"lock waiters": waiters, "outcomes": totals, "functions": functions, "long steps": long_steps}
+    untested = report_untested(lines, options)
     different = report_pairs(pairs)
-    return report_verdict(saga_count + functions["sagas"], rules + function_rules) or int(bool(different or untested))
+    return report_verdict(saga_count, rules) or int(bool(different or untested))

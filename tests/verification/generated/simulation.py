@@ -50,10 +50,9 @@ def run_quietly(work, seed):
 
 
 @cache
-def _participants(*, declares, has_limits):
+def _participants(**options):
     """Return the databases and services. The scenarios of a process share them, because they are slow to build."""
     databases = {name: Database(name, now=None) for name in PARTICIPANTS}
-    options = {"declares": declares, "has_limits": has_limits}
     return databases, {name: services_of(database, **options) for name, database in databases.items()}
 
 
@@ -62,7 +61,9 @@ class Simulation:
     settings = ()
 
     def __init__(self, scenario):
-        self._databases, services = _participants(declares=scenario.declares, has_limits=scenario.has_limits)
+        self._databases, services = _participants(
+            declares=scenario.declares, has_limits=scenario.has_limits, has_long_steps=scenario.has_long_steps
+        )
         self._scenario = scenario
         self._network = self.network_type(scenario, self._databases)
         self._now = asyncio.get_running_loop().time

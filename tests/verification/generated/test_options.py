@@ -23,6 +23,7 @@ from tests.support.generated import actors, declared, participants, services
 from tests.support.generated.draw import draw_scenario
 from tests.support.generated.functions.service import Application
 from tests.support.generated.functions.syntax import Case, Program, Receive
+from tests.support.generated.long_steps.service import long_service_of
 from tests.support.generated.scenario import Scenario
 from tests.verification.generated.functions import simulate_functions
 from tests.verification.generated.simulation import simulate
@@ -219,6 +220,8 @@ def test_generator_uses_every_public_option(used):
     seen = Counter()
     for guard in services.FUNCTION_GUARDS:
         participants.service_of(participants.Database("left", now=None), guard, declares=True)
+    for guard in ("key", "barrier"):
+        long_service_of(None, guard)
     Application(participants.Database("left", now=None))
     with_event_ids = Case(
         "f0", Program((Receive("card", count=2, has_ids=True), Receive("ask", count=6, replies=True)))
