@@ -81,7 +81,7 @@ def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
 def _queue_events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
     """Yield the turn-aways, and the later wake-ups that the due time of a queued call hides."""
     for call in saga.intents:
-        if is_sent(call):
+        if is_sent(call) and not call.has_reported:  # A handler that reports has been let in.
             for time in answer_times(call, scenario):
                 yield AttemptEnded(moment(time), *call.key, call.attempt, queueing.TURNED_AWAY)
     if queued := queueing.queued_calls(saga):

@@ -46,10 +46,10 @@ ABORTED = replace(CALM, aborts=True)
 OPERATED = replace(CALM, operator=True, terminate=True)
 
 LONG_SAMPLE = (
-    replace(FAULTY, timeouts=False, slower=True, embedded=True),
+    replace(ABORTED, slower=True, embedded=True),
     replace(CALM, rounds=2, crashes=True, clock_faults=True),
     replace(OPERATED, shape="C-O", heartbeats="b"),
-    replace(OPERATED, shape="P", guarantee=Guarantee.BARRIER, lookup=True),
+    replace(CALM, shape="P", guarantee=Guarantee.BARRIER, lookup=True),
     replace(CALM, shape="U-O", heartbeats="undo-a", crashes=True),
 )
 LONG_SCENARIOS = (
@@ -61,6 +61,8 @@ LONG_SCENARIOS = (
         for guarantee, lookup in ((Guarantee.KEY, False), (Guarantee.KEY, True), (Guarantee.BARRIER, False))
     ),
     replace(FAULTY, guarantee=Guarantee.BARRIER, lookup=True),
+    replace(OPERATED, shape="P", guarantee=Guarantee.BARRIER, lookup=True),
+    replace(FAULTY, slower=True, embedded=True),
     replace(ABORTED, guarantee=Guarantee.NONE, rounds=2, outages=True),
     replace(ABORTED, crashes=True, at_most_once=True),
     replace(ABORTED, attempts=2, rounds=3),
@@ -71,9 +73,10 @@ LONG_SCENARIOS = (
     *(replace(FAULTY, shape=shape, heartbeats="b") for shape in ("C-O", "C-O~", "C-Q")),
     replace(CALM, shape="O-O", rounds=2),
     replace(ABORTED, heartbeats="a undo-a"),
-    replace(OPERATED, shape="U-O", heartbeats="undo-a", crashes=True, slower=True),
+    replace(OPERATED, shape="U-O", heartbeats="undo-a", slower=True),
     *(replace(CALM, shape="C-C-O", heartbeats="undo-b", policy=policy) for policy in FailurePolicy),
-    replace(CALM, shape="(C|C)", crashes=True),
-    replace(CALM, shape="(C|O)", heartbeats="a b"),
-    replace(OPERATED, shape="(C|C)", guarantee=Guarantee.BARRIER, resolves=False),
+    replace(CALM, shape="(C|C)"),
+    replace(CALM, shape="(C|Q)", crashes=True),
+    replace(CALM, shape="(C|O)", guarantee=Guarantee.BARRIER, heartbeats="a b"),
+    replace(OPERATED, shape="(C|Q)", resolves=False),
 )
