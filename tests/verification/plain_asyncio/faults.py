@@ -65,7 +65,7 @@ class ProgramFaults(NoFault):
         """Return the kind of the call's first fault that has not begun or not ended."""
         faults = [fault for fault in self._faults_by_step.get(site.step, ()) if fault.direction == site.direction]
         for number, fault in enumerate(faults):
-            key = (site.saga_id, site.step, site.direction, number)
+            key = (site.step, site.direction, number)  # A fault ends for all sagas of a crowd at once.
             if key not in self._end_times_s:
                 self._end_times_s[key] = now_s() + fault.seconds
                 return fault.kind
