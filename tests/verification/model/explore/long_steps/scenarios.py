@@ -49,7 +49,7 @@ LONG_SAMPLE = (
     replace(ABORTED, slower=True, embedded=True),
     replace(CALM, rounds=2, crashes=True, clock_faults=True),
     replace(OPERATED, shape="C-O", heartbeats="b"),
-    replace(CALM, shape="P", guarantee=Guarantee.BARRIER, lookup=True),
+    replace(CALM, shape="P", guarantee=Guarantee.BARRIER, lookup=True, crashes=True, rounds=2),
     replace(CALM, shape="U-O", heartbeats="undo-a", crashes=True),
 )
 LONG_SCENARIOS = (
