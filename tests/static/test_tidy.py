@@ -82,6 +82,7 @@ FAULT_SCHEDULES = (
     "tests/system/compatibility/replica.py",
     "tests/verification/generated/",
     "tests/support/generated/",
+    "tests/support/restores/instance.py",
 )
 """These programs sleep to pace their load and to model latency."""
 

@@ -1,0 +1,1 @@
+"""An application whose long `def` step writes files, for tests with real processes."""

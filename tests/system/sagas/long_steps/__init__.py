@@ -1,0 +1,1 @@
+"""Steps with a heartbeat, in real processes on PostgreSQL."""
