@@ -30,11 +30,10 @@ LONGEST_INTERVAL_S = 60.0
 
 
 class Retention:
-    """One node's retention. `on_purge` receives the cutoff time of each batch that may have purged sagas."""
+    """One node's retention."""
 
-    def __init__(self, context: ExecutionContext, *, on_purge: Callable[[Instant], None]) -> None:
+    def __init__(self, context: ExecutionContext) -> None:
         self._context = context
-        self._on_purge = on_purge
         self._keep_us = round(context.settings.retention_s * 1e6)
         self._delete_after_us = round(context.settings.delete_after_s * 1e6)
         # Purging late by a tenth of the retention period is acceptable.
@@ -70,8 +69,6 @@ class Retention:
         count = await self._context.ledger.purge(ended_before=ended_before, limit=PURGE_BATCH_SIZE)
         if count:
             self._context.lease.renew(began_s)
-        if count or self._context.ledger.shared:  # another node may have purged them
-            self._on_purge(ended_before)
 
         self._unreported += count
         has_more = count > 0  # the ledger shortens a batch of large sagas

@@ -193,6 +193,6 @@ async def test_another_node_stops_serving_its_cached_copy(postgres_database, mon
         assert not (await handle.wait()).purged
 
         await purge(second, "a-1", "--yes")
-        monkeypatch.setattr(supervisor, "ENDED_SAGA_US", 0)
+        monkeypatch.setattr(supervisor, "ENDED_SAGA_S", 0)
 
         assert (await handle.wait()).purged
