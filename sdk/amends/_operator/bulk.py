@@ -19,6 +19,7 @@ import grpc
 
 from amends import errors
 from amends._connection.channel import Backoff
+from amends._operator.errors import USAGE, CommandError
 from amends._shared.formats import micros
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,
@@ -96,14 +97,14 @@ class PacedRun(ABC):
         rate_per_s: The maximum number of commands per second.
 
     Raises:
-        ValueError: The rate is not a positive number.
+        CommandError: The rate is not a positive number.
     """
 
     concurrency = CONCURRENCY
 
     def __init__(self, caller: Caller, *, rate_per_s: float) -> None:
         if not 0 < rate_per_s < math.inf:
-            raise ValueError(f"the rate must be a positive number, got {rate_per_s}")
+            raise CommandError(f"Cannot start: the rate must be a positive number, got {rate_per_s}.", exit_code=USAGE)
         self._caller = caller
         self._operator = OperatorServiceStub(caller.channel)
         self._interval_s = 1 / rate_per_s
@@ -142,6 +143,17 @@ class PacedRun(ABC):
         async with self._pacing:
             await asyncio.sleep(self._next_s - loop.time())
             self._next_s = max(self._next_s, loop.time() - CATCH_UP_S) + self._interval_s
+
+    async def _call_for_saga(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request
+    ) -> Response | errors.CoordinatorError:
+        """Return an error that concerns only the request's saga, and raise any other."""
+        try:
+            return await self._call(rpc, request)
+        except errors.CoordinatorError as error:
+            if _is_fatal(error):
+                raise
+            return error
 
     async def _call(
         self,
@@ -262,7 +274,7 @@ class BulkRun(PacedRun):
             else:
                 await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S, outages=outages)
         except errors.CoordinatorError as error:
-            if is_fatal(error):
+            if _is_fatal(error):
                 raise
             # A busy coordinator applies a command after its deadline, and the repeat finds the dead letter closed.
             if outages and error.reason == "DEAD_LETTER_CLOSED" and await self._is_audited(request):
@@ -283,7 +295,7 @@ def reason_left_out(filters: ListDeadLettersRequest, *, is_retry: bool) -> int |
     return DeadLetter.REASON_TERMINATED if is_retry and not is_named else None
 
 
-def is_fatal(error: errors.CoordinatorError) -> bool:
+def _is_fatal(error: errors.CoordinatorError) -> bool:
     """Whether every other command of a run would fail in the same way."""
     return isinstance(error, _FATAL) or error.reason in ("INVALID_REQUEST", "NODE_TOO_OLD")
 

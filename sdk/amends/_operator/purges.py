@@ -11,10 +11,10 @@ import sys
 from collections import Counter
 from copy import deepcopy
 
-from amends._operator.bulk import CONCURRENCY, PacedRun, is_fatal
+from amends._operator.bulk import CONCURRENCY, PacedRun
 from amends._operator.connection import Connection
 from amends.errors import CoordinatorError
-from amends.v1.operator_service_pb2 import PurgeSagaRequest
+from amends.v1.operator_service_pb2 import PurgeSagaRequest, PurgeSagaResponse
 from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest
 
 
@@ -29,7 +29,7 @@ class BulkPurge(PacedRun):
         super().__init__(api, rate_per_s=rate_per_s)
         self._api = api
         self._command = command
-        self._checks: dict[str, bool | CoordinatorError] = {}
+        self._checks: dict[str, PurgeSagaResponse | CoordinatorError] = {}
         self._source_ids: set[str] = set()
         self.definitions = Counter[str]()
 
@@ -63,7 +63,7 @@ class BulkPurge(PacedRun):
         lookup = GetSagaRequest(saga_id=saga_id, allow_outline=True)
         saga = (await self._call(self._api.sagas.GetSaga, lookup)).saga
         self._source_ids |= {saga.parent_saga_id, saga.original_saga_id}
-        if check:
+        if check.purged:
             self.definitions[saga.definition_name] += 1
 
         child_ids = await self.matching_ids(ListSagasRequest(parent_saga_id=saga_id))
@@ -72,25 +72,19 @@ class BulkPurge(PacedRun):
     async def _apply_to(self, saga_id: str) -> None:
         # A saga that the check refused is not sent again, so a run purges nothing that its preview did not show.
         result = self._checks[saga_id]
-        if result is True and not self._command.validate_only:
+        if isinstance(result, PurgeSagaResponse) and result.purged and not self._command.validate_only:
             await self._pace()
             result = await self._send(saga_id, validate_only=False)
 
         if isinstance(result, CoordinatorError):
             self.progress.refused[saga_id] = result
-        elif result:
+        elif result.purged:
             self.progress.applied += 1
         else:
             self.progress.skipped += 1
 
-    async def _send(self, saga_id: str, *, validate_only: bool) -> bool | CoordinatorError:
-        """Return `purged` or an error that concerns only this saga, and raise any other."""
+    async def _send(self, saga_id: str, *, validate_only: bool) -> PurgeSagaResponse | CoordinatorError:
         request = deepcopy(self._command)
         request.saga_id = saga_id
         request.validate_only = validate_only
-        try:
-            return (await self._call(self._operator.PurgeSaga, request)).purged
-        except CoordinatorError as error:
-            if is_fatal(error):
-                raise
-            return error
+        return await self._call_for_saga(self._operator.PurgeSaga, request)

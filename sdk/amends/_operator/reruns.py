@@ -17,7 +17,7 @@ from typing import NamedTuple
 import grpc
 
 from amends._client.filters import NO_STEP, has_wanted_failure, require_filtered
-from amends._operator.bulk import CONCURRENCY, DEFAULT_RATE_PER_S, PAGE_SIZE, Caller, PacedRun, is_fatal
+from amends._operator.bulk import CONCURRENCY, DEFAULT_RATE_PER_S, PAGE_SIZE, Caller, PacedRun
 from amends._operator.errors import USAGE, CommandError
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import RerunSagaRequest, RerunSagaResponse
@@ -226,18 +226,12 @@ class BulkRerun(PacedRun):
     async def _send(
         self, saga_id: str, *, validate_only: bool = False, check_version: bool = False
     ) -> RerunSagaResponse | CoordinatorError:
-        """Return an error that concerns only this saga, and raise any other."""
         request = deepcopy(self._command)
         request.saga_id = saga_id
         request.by_filter = True
         request.validate_only = validate_only
         request.check_version = check_version
-        try:
-            return await self._call(self._operator.RerunSaga, request)
-        except CoordinatorError as error:
-            if is_fatal(error):
-                raise
-            return error
+        return await self._call_for_saga(self._operator.RerunSaga, request)
 
 
 def require_chosen_version(command: RerunSagaRequest, check: RerunSagaResponse) -> None:

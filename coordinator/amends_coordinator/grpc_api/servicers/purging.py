@@ -18,27 +18,19 @@ async def purge_saga(
     ledger: Ledger, commands: SagaCommands, saga_id: SagaId, actor: Actor, *, validate_only: bool
 ) -> bool:
     """Return whether this request has purged the saga, or would. Safe to cancel and to repeat."""
-    if not await _needs_purge(ledger, saga_id):
-        return False
-    if validate_only or await commands.purge(saga_id, actor):
-        return True
-
-    # The ledger checks again under the row's lock. Retention may have come first, or a late report's dead letter.
-    if await _needs_purge(ledger, saga_id):
-        raise _refusal(saga_id, "it has just changed; try again")
-    return False
-
-
-async def _needs_purge(ledger: Ledger, saga_id: SagaId) -> bool:
-    """Return False if the saga is purged already, and raise an error if it cannot be purged now."""
     stored = await ledger.load_steps(saga_id, ())
     if stored is None:
         raise SagaNotFoundError(saga_id)
     if stored.purged is not None:
         return False
-    if problem := await _problem(ledger, stored.saga):
-        raise _refusal(saga_id, problem)
-    return True
+
+    problem = await _problem(ledger, stored.saga)
+    if not problem and (validate_only or await commands.purge(saga_id, actor)):
+        return True
+
+    # The ledger checks again under the row's lock. Another purge may have come first, or a late report's dead letter.
+    problem = problem or "it has just changed; try again"
+    raise CommandRefusedError(Refusal.PURGE_REFUSED, f"saga {saga_id} cannot be purged: {problem}")
 
 
 async def _problem(ledger: Ledger, saga: Saga) -> str:
@@ -58,7 +50,3 @@ async def _problem(ledger: Ledger, saga: Saga) -> str:
     if any(hold.after_restore for hold in await ledger.list_holds()):
         return "the ledger is held after a restore; release that hold first"
     return ""
-
-
-def _refusal(saga_id: SagaId, problem: str) -> CommandRefusedError:
-    return CommandRefusedError(Refusal.PURGE_REFUSED, f"saga {saga_id} cannot be purged: {problem}")

@@ -186,10 +186,10 @@ async def _run_bulk(
     verb = "retried" if isinstance(command, pb.RetryDeadLetterRequest) else "resolved"
     async with connect(coordinator) as api:
         await complete_method(api, filters)
+        run = BulkRun(api, command, rate_per_s=rate)
         try:
-            run = BulkRun(api, command, rate_per_s=rate)
             print_lines(_group_lines(await run.select(filters)))
-        except (ValueError, OutdatedCoordinatorError) as error:
+        except OutdatedCoordinatorError as error:
             raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
 
         if run.terminated_count:

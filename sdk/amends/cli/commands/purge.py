@@ -54,10 +54,7 @@ async def _purge(
 ) -> bool:
     """Return whether the coordinator refused a saga."""
     async with connect(coordinator) as api:
-        try:
-            run = BulkPurge(api, command, rate_per_s=rate)
-        except ValueError as error:
-            raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
+        run = BulkPurge(api, command, rate_per_s=rate)
         await run.select(await run.matching_ids(filters) if saga_id is None else [saga_id])
 
         for definition, count in run.definitions.most_common():

@@ -118,10 +118,7 @@ async def _rerun_matching(
 ) -> bool:
     """Return whether the coordinator refused a saga."""
     async with connect(coordinator) as api:
-        try:
-            run = BulkRerun(api, command, rate_per_s=rate)
-        except ValueError as error:
-            raise CommandError(f"Cannot start: {error}.", exit_code=USAGE) from error
+        run = BulkRerun(api, command, rate_per_s=rate)
         await run.select(filters)
 
         for cause, count in run.causes.most_common():
