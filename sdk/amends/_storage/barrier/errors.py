@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import cast
 
@@ -26,7 +25,6 @@ PREPARED_STATEMENT_ERRORS = frozenset({"42P05", "26000"})  # already exists, doe
 SQLITE_BUSY = 5
 SQLITE_READONLY = 8
 MAX_CAUSES = 10  # A chain of causes can have a cycle.
-QUIET_S = 60.0  # between equal warnings about a connection error
 
 _MISUSES = {
     "A transaction is already begun": (
@@ -147,21 +145,12 @@ def warn_once(message: str) -> None:
     log.warning("%s. This is logged once", message)
 
 
-@dataclass(slots=True)
-class _Warning:
-    quiet_until_s: float = 0.0
-
-
 @lru_cache(maxsize=1024)
-def _warning_of(_error_text: str) -> _Warning:
-    return _Warning()
+def _warn_unreachable(error_text: str, _minute: float) -> None:
+    log.warning("refused a call because the database can't be reached: %s. This is logged once a minute", error_text)
 
 
 def unreachable(error: Exception) -> TryLater:
     """Log a connection error, and return the refusal to raise. In an outage, every attempt gets the same error."""
-    warning = _warning_of(repr(error))
-    now_s = time.monotonic()
-    if now_s >= warning.quiet_until_s:
-        warning.quiet_until_s = now_s + QUIET_S
-        log.warning("refused a call because the database can't be reached: %r. This is logged once a minute", error)
+    _warn_unreachable(repr(error), time.monotonic() // 60)
     return TryLater("the participant's database can't be reached")
