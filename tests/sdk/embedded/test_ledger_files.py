@@ -5,7 +5,6 @@ import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from sqlalchemy.exc import OperationalError
@@ -65,7 +64,7 @@ async def test_separate_coordinator_exits_when_its_file_is_lost(tmp_path):
     finally:
         await node.kill()
 
-    assert "ledger.db was deleted or replaced" in node.log_text()
+    assert "ledger.db was deleted, moved or replaced" in node.log_text()
     assert "Traceback" not in node.log_text()
 
 
@@ -90,21 +89,21 @@ async def test_another_working_directory_is_no_loss(tmp_path, monkeypatch):
         assert isinstance(await client.run(buy, Order()), Committed)
 
 
-@pytest.mark.parametrize("free", [{"f_bavail": 2}, {"f_favail": 0}], ids=["blocks", "inodes"])
-async def test_start_on_a_full_disk_names_the_disk(url, tmp_path, monkeypatch, free):
+@pytest.mark.parametrize("code", ["SQLITE_FULL", "SQLITE_IOERR_SHMSIZE", "SQLITE_CANTOPEN"])
+async def test_start_on_a_full_disk_names_the_disk(url, tmp_path, monkeypatch, code):
     """The planted answers are those of a full tmpfs, which only root could mount."""
 
     def fail_to_write(*_, **__):
         error = sqlite3.OperationalError("disk I/O error")
-        error.sqlite_errorname = "SQLITE_IOERR_SHMSIZE"
+        error.sqlite_errorname = code
         raise OperationalError("BEGIN IMMEDIATE", None, error)
 
-    disk = {"f_frsize": 4096, "f_bavail": 1000, "f_files": 1000, "f_favail": 1000} | free
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(**disk))
     monkeypatch.setattr(os, "pwrite", no_space)
     monkeypatch.setattr(SqliteDialect, "begin_write", fail_to_write)
 
-    with pytest.raises(EmbeddedError, match=f"the disk is full, so free some space in {tmp_path} ") as refusal:
+    with pytest.raises(
+        EmbeddedError, match=f"{tmp_path}.* the disk is full .* keep all of the ledger's files"
+    ) as refusal:
         await embedded(url).__aenter__()
 
     assert "another file" not in str(refusal.value)
@@ -118,5 +117,5 @@ async def test_lock_file_that_a_full_disk_refuses_names_the_disk(url, tmp_path, 
 
     monkeypatch.setattr(os, "open", open_unless_lock)
 
-    with pytest.raises(EmbeddedError, match=f"the disk is full, so free some space in {tmp_path} "):
+    with pytest.raises(EmbeddedError, match=f"{tmp_path}.*No space left on device.* its disk must not be full"):
         await embedded(url).__aenter__()

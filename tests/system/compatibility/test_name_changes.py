@@ -198,6 +198,20 @@ async def test_another_url_of_the_same_server_is_no_copy(shared_url, start):
     assert await finish(await start(listed_twice)) == PRODUCTION
 
 
+@pytest.mark.sampled(1)
+async def test_moved_file_is_no_copy(tmp_path, start):
+    before = tmp_path / "before"
+    before.mkdir()
+    production = await start(f"sqlite:///{before}/sagas.db", PRODUCTION)
+    await begin(production)
+    await production.kill()
+
+    after = before.rename(tmp_path / "after")
+    unset = await start(f"sqlite:///{after}/sagas.db")
+
+    assert await finish(unset) == PRODUCTION
+
+
 async def test_running_node_keeps_out_another_name_and_gives_its_own(shared_url, start):
     production = await start(shared_url, PRODUCTION)
 
