@@ -31,6 +31,7 @@ from amends_coordinator.definitions.bindings.rejections import error_info
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from amends_coordinator.core.model.reports import Progress
     from amends_coordinator.ports.participants import CallRequest, Transport
 
 ABORT_REASON_LIMIT_BYTES = 512
@@ -283,6 +284,7 @@ def _ok_answer(
         reason=CONFLICT if headers.CONFLICT in by_key else "",
         abort_reason=abort_reason,
         unguarded=unguarded,
+        progress=_last_report(by_key),
         instances=instances,
         # Another participant never had the action's row, so it has withheld nothing.
         row_withheld=is_withheld and request.participant == request.action_participant,
@@ -360,8 +362,6 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
     full_limit = ""
     if outcome is Outcome.NOT_SENT:
         full_limit = clean_text(str(trailers.get(headers.FULL, "")))
-    raw_report = trailers.get(headers.PROGRESS)
-    report = read_report(raw_report) if isinstance(raw_report, bytes) else None
 
     return AttemptResult(
         outcome=outcome,
@@ -375,8 +375,14 @@ def _error_answer(error: grpc.aio.AioRpcError, secret: Sequence[tuple[str, str]]
         retry_delay_us=_retry_delay_us(details),
         full_limit=full_limit,
         full_rate=_rate(trailers.get(headers.RATE, "0")),
-        progress=None if report is None else report.progress,
+        progress=_last_report(trailers),
     )
+
+
+def _last_report(trailers: dict[str, str | bytes]) -> Progress | None:
+    data = trailers.get(headers.PROGRESS)
+    report = read_report(data) if isinstance(data, bytes) else None
+    return None if report is None else report.progress
 
 
 def _rate(text: str | bytes) -> float:

@@ -20,6 +20,7 @@ from amends import (
     StepStopped,
     TryLater,
     current_step,
+    not_,
 )
 from amends.testing import OperatorRequiredError, Rehearsal, monotonic
 from tests.support.virtual_time import on_virtual_time
@@ -102,6 +103,17 @@ async def convert(name: str) -> None:
         await current_step().report_while(asyncio.sleep(1_200))
     finally:
         cloud.log.append("cleaned up")
+
+
+@hosting.step(heartbeat=HEARTBEAT)
+async def verify(name: str) -> bool:
+    current_step().report(checkpoint=1)
+    return False
+
+
+@verify.compensate
+async def discard(name: str) -> None:
+    cloud.log.append("discard")
 
 
 @hosting.step(timeout=HOUR, compensation=False)
@@ -349,6 +361,19 @@ async def test_rejection_after_a_checkpoint_compensates_the_step():
 
     assert cloud.log == ["create", 0, "remove", "delete"]
     assert result.failure.reason == "CORRUPT"
+
+
+@on_virtual_time
+async def test_response_that_rejects_after_a_checkpoint_compensates_the_step():
+    """The handler returns before its node has asked for the checkpoint (S4)."""
+    saga = Saga("declared", input=Order)
+    saga.step("verify", verify(saga.input.name), rejected_if=not_)
+
+    async with started(saga=saga) as (_, handle):
+        result = await handle.wait()
+
+    assert isinstance(result, Compensated)
+    assert cloud.log[-1] == "discard"
 
 
 @on_virtual_time

@@ -60,7 +60,7 @@ Global___WatchAttemptRequest: _TypeAlias = WatchAttemptRequest  # noqa: Y015
 
 @_typing.final
 class WatchAttemptResponse(_message.Message):
-    """Response of `WatchAttempt`. A failed attempt also sends it, in the trailer `amends-progress-bin`."""
+    """Response of `WatchAttempt`. An attempt also sends it when it ends, in the trailer `amends-progress-bin`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

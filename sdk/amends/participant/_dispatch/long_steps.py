@@ -32,7 +32,7 @@ class LongSteps:
         self._running: dict[Hashable, tuple[StepContext, Reports]] = {}
 
     async def run(self, run: Callable[[Call, StepContext], Awaitable[Verdict]], call: Call, step: Any) -> Verdict:
-        """Run an attempt that holds its key. If it fails, its reply says how far it has come."""
+        """Run an attempt that holds its key. Its reply says how far it has come."""
         checkpoint = checkpoint_in(step.header(headers.CHECKPOINT))
         reports = Reports(step.step, self._now, call.method.heartbeat_s, checkpoint)
         step.state.reports = reports
@@ -43,9 +43,14 @@ class LongSteps:
         finally:
             self._running.pop(step.ledger_key, None)
 
+        report = headers.PROGRESS, reports.latest().SerializeToString()
         if not isinstance(verdict, wire.Refusal):
+            # The saga's `rejected_if` may turn a response into a rejection, which a checkpoint contradicts.
+            context: Any = call.executor.context  # Any: the stubs of the two kinds of context disagree about trailers
+            context.set_trailing_metadata((*(context.trailing_metadata() or ()), report))
             return verdict
-        trailers = (*verdict.trailers, (headers.PROGRESS, reports.latest().SerializeToString()))
+
+        trailers = (*verdict.trailers, report)
         # Without the report, a retry only repeats a piece of work. The error's reason matters more.
         return replace(verdict, trailers=trailers) if wire.fits(verdict.text, trailers) else verdict
 
