@@ -17,6 +17,9 @@ records for overlap and order, and requires the ledger's lock tables to end empt
 Every sixth saga also starts a random saga function, async or blocking, which has its own operator and oracle: see
 `tests.support.generated.functions`. Two worker processes share the runs and their steps.
 
+The workers also run four restores at all times, each with a long `def` step: see `restores.py`. Their audit reads the
+files that the step wrote, and requires that no attempt overlaps a later one or the rollback.
+
 A kill sends SIGKILL to the node with the most unfinished sagas, and every other kill waits for one that runs a child. A
 pause sends SIGSTOP until another node has fenced the paused one. A failover shuts the primary down at once, and then
 promotes the standby.
@@ -33,6 +36,7 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 * `on_killed_nodes`: unfinished children and handlers that a node owned when it was killed.
 * `streamed`: calls that reached a participant on a call stream.
 * `transfers`: how many found their locks `free`, `waited` for them, or `gave_up` after a timeout or an abort.
+* `restores`: how many `committed`, were `stopped` midway by a cancel, or `resumed` from a checkpoint.
 * `functions`: how many functions met each feature, children included. `silent_runs` lost a run to a fault.
 * `takeover`: the time from a kill until live nodes have claimed every saga that had a call in flight. The median should
   be within two leases.

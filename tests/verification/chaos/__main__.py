@@ -21,6 +21,7 @@ from tests.support.postgres import NOT_TESTED, find_package
 from tests.support.processes import CHECKOUT
 from tests.verification.chaos.audit import KINDS, audit
 from tests.verification.chaos.load import running_load
+from tests.verification.chaos.restores import count_restores
 from tests.verification.chaos.system import System, running_system
 from tests.verification.chaos.transfers import count_waits
 
@@ -72,6 +73,7 @@ def count_features(system, load, waits):
         "children": {"on_killed_nodes": system.interrupted_children},
         "calls": {"streamed": system.streamed_count},
         "transfers": waits,
+        "restores": count_restores(load.restores),
         "kinds": {"declared": len(sagas) - driven_count, "driven": driven_count, "function": len(load.functions)},
         "functions": count_functions(load.functions, load.application.database.rows()),
         "clients": {"async": len(sagas) - sync_count, "sync": sync_count},

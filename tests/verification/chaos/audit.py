@@ -1,4 +1,4 @@
-"""Judges a run with the oracle of the generated sagas, and checks the transfers, the ledger and the nodes.
+"""Judges a run with the oracle of the generated sagas, and checks the transfers, restores, ledger and nodes.
 
 `caught_after_undo` counts the functions that caught a failure after the coordinator had undone its effect.
 """
@@ -8,6 +8,7 @@ from tests.support.generated.functions.oracle import judge_functions
 from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import Incident, Scenario
 from tests.support.generated.shrink import describe
+from tests.verification.chaos.restores import audit_restores
 from tests.verification.chaos.transfers import audit_transfers
 
 KINDS = ("inconsistent", "unfinished", "duplicated")
@@ -29,6 +30,7 @@ async def audit(system, load):
     findings += await audit_transfers(system, load.transfers)
     states = dict(await system.query("SELECT id, state FROM saga WHERE id <> ALL(%s)", list(load.transfers.runs)))
     findings += _audit_functions(load, states)
+    findings += audit_restores(load.restores, states)
     told = {each.saga_id: each.summary.state for each in evidences.values() if each.summary is not None}
     running = {each.saga_id for each in evidences.values() if not each.finished}
     # The oracle has reported each client that gave up. What such a client read last may be out of date.

@@ -1,4 +1,4 @@
-"""Runs generated sagas, saga functions and transfers through SDK clients at a steady rate."""
+"""Runs generated sagas, saga functions, transfers and restores through SDK clients at a steady rate."""
 
 import asyncio
 import itertools
@@ -21,6 +21,7 @@ from tests.support.generated.participants import Database
 from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
 from tests.verification.chaos.families import FAMILIES
+from tests.verification.chaos.restores import Restores
 from tests.verification.chaos.threaded import Threaded
 from tests.verification.chaos.transfers import BANK, Bank, Transfers
 from tests.verification.chaos.worker import open_application
@@ -47,10 +48,11 @@ DRIVER_PATIENCE = timedelta(minutes=1)
 class Load:
     """Starts sagas, and keeps what their clients were told."""
 
-    def __init__(self, hosts, databases, transfers, application):
+    def __init__(self, hosts, databases, transfers, restores, application):
         self.application = application
         self.functions = []
         self.transfers = transfers
+        self.restores = restores
         self._hosts = itertools.cycle(hosts)
         self.databases = databases
         self.evidences = []
@@ -139,16 +141,21 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
 
         node_clients = [await cleanup.enter_async_context(SagaClient(address)) for address in addresses]
         transfers = Transfers(Bank(databases[BANK]), node_clients, seed)
-        load = Load([await new_host() for _ in range(CLIENTS)], databases, transfers, application)
+        hosts = [await new_host() for _ in range(CLIENTS)]
+        restores = Restores(hosts[0].client, system.data / "restores", seed)
+        load = Load(hosts, databases, transfers, restores, application)
+
+        restores.start()
         generating = asyncio.create_task(load.generate(rate, seed))
         try:
             yield load
             generating.cancel()
+            restores.finish()
             with suppress(TimeoutError):  # the audit reports what is unfinished
                 async with asyncio.timeout(FINISH_BOUND_S):
-                    while unfinished := load.tasks | transfers.tasks:
+                    while unfinished := load.tasks | transfers.tasks | restores.tasks:
                         await asyncio.wait(unfinished)
         finally:
-            for task in (tasks := [generating, *load.tasks, *transfers.tasks]):
+            for task in (tasks := [generating, *load.tasks, *transfers.tasks, *restores.tasks]):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -138,7 +138,7 @@ class Transfers:
         self.runs[saga_id] = run
         start = partial(next(self._clients).start, self.bank.sagas[run.name], transfer, saga_id=saga_id)
         try:
-            handle = await _until_answered(start)
+            handle = await until_answered(start)
         except Exception as error:  # noqa: BLE001 - the audit reports it
             run.end = error
             return
@@ -149,14 +149,14 @@ class Transfers:
         try:
             if run.aborts:
                 with suppress(PastPointOfNoReturnError):
-                    await _until_answered(handle.abort)
+                    await until_answered(handle.abort)
                     run.is_aborted = True
-            run.end = await _until_answered(handle.wait)
+            run.end = await until_answered(handle.wait)
         except Exception as error:  # noqa: BLE001 - the audit reports it
             run.end = error
 
 
-async def _until_answered(send):
+async def until_answered(send):
     """Repeat a request, because its client knows only one node, which may be dead or paused."""
     while True:
         with suppress(CoordinatorUnavailableError):

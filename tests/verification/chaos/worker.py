@@ -1,4 +1,4 @@
-"""Serves the generated saga functions and their steps. Several of these processes share one name and one database."""
+"""Serves the generated saga functions, their steps and the restores. These processes share a name and a database."""
 
 import asyncio
 import sys
@@ -8,6 +8,7 @@ from pathlib import Path
 from amends import ParticipantServer
 from tests.support.generated.functions.service import Application
 from tests.support.generated.participants import Database
+from tests.support.restores.application import hosting
 from tests.verification.chaos.participant import Network
 
 WORKER = "worker"
@@ -20,7 +21,7 @@ def open_application(data):
 async def serve(coordinators, port, data):
     application = open_application(Path(data))
     server = ParticipantServer(WORKER, coordinator=coordinators, port=int(port), interceptors=[Network(Path(data))])
-    for service in (*application.steps, application.worker):
+    for service in (*application.steps, application.worker, hosting):
         server.add(service)
     await server.start()
     print(f"listening on {server.address}", flush=True)  # noqa: T201 - the parent waits for this line
