@@ -6,7 +6,7 @@ import math
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -15,11 +15,13 @@ from amends._definition.payloads.public_json import public_json
 from amends._shared.long_steps import CHECKPOINT_LIMIT_BYTES
 from amends.errors import DefinitionError, UnreadablePayloadError, WrongMessageError
 from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptResponse
+from amends.participant._subtasks import gathered_by
 from amends.participant._wire import log
 from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, StepStopped, TryLater, leaves_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    import asyncio
+    from collections.abc import Callable, Sequence
 
     from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptRequest
 
@@ -44,10 +46,14 @@ class Reports:
     Attributes:
         must_stop: The next report raises `StepStopped`.
         has_raised: A report has done so.
+        task: The task of an async handler with a heartbeat.
+        gathered: What that task was waiting for in `asyncio.gather` when a report raised.
     """
 
     must_stop = False
     has_raised = False
+    task: asyncio.Task[Any] | None = None
+    gathered: Sequence[asyncio.Future[Any]] = ()
 
     def __init__(
         self, step: str, now: Callable[[], float], heartbeat_s: float = 0.0, checkpoint: bytes | None = None
@@ -84,6 +90,7 @@ class Reports:
             _warn_of_unwatched(self._step)
 
         if self.has_raised or self.must_stop or has_call_ended or now_s >= self._permit_end_s:
+            self.gathered = self.gathered or gathered_by(self.task)
             self.has_raised = True
             raise StepStopped(f"step {self._step} must stop")
         self._call_hooks()

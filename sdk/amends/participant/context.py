@@ -37,8 +37,9 @@ from amends._shared.headers import (
 from amends._shared.step_warnings import step_variable
 from amends.errors import DefinitionError
 from amends.participant._reports import Reports
+from amends.participant._subtasks import wait_for_threads
 from amends.participant._wire import cut_utf8
-from amends.participant.errors import REFUSAL_CODES, NotInStep
+from amends.participant.errors import REFUSAL_CODES, NotInStep, StepStopped
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable
@@ -449,7 +450,7 @@ class StepContext:
         """Await one long call, such as `process.wait()`, and report meanwhile.
 
         If the step must stop, this cancels the call, waits for it to end, and raises `StepStopped`. Only `timeout=`
-        notices if the call hangs. A thread cannot be cancelled, so let it call `report` itself instead.
+        notices if the call hangs. A thread cannot be cancelled, so this waits for it. Let it call `report` itself.
         """
         heartbeat_s = self.state.reports.heartbeat_s if self.state.reports else 0.0
         interval_s = min(heartbeat_s / 4, REPORT_INTERVAL_S) or REPORT_INTERVAL_S
@@ -465,6 +466,9 @@ class StepContext:
             self.report()
             await asyncio.wait([task, reporting], return_when=asyncio.FIRST_COMPLETED)
             return reporting.result() if reporting.done() else task.result()
+        except StepStopped:
+            await wait_for_threads(task)
+            raise
         finally:
             reporting.cancel()
             if task.cancel():

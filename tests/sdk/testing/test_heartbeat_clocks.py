@@ -261,6 +261,36 @@ async def test_abort_kills_a_subprocess():
     assert not result.unproven
 
 
+@on_virtual_time
+async def test_stop_ends_the_other_tasks_of_a_gather_before_the_rollback():
+    log = []
+    slots = asyncio.Semaphore(2)
+
+    async def copy(duration_s):
+        async with slots:
+            try:
+                await asyncio.sleep(duration_s)
+                log.append("copied")
+            finally:
+                await asyncio.sleep(0.5)
+                log.append("cleaned up")
+            current_step().report()
+
+    async def restore(name: str) -> None:
+        await asyncio.gather(*map(copy, [1, 3, 3, 3]))
+
+    async with started(restore) as (_, handle):
+        await asyncio.sleep(0.5)
+        await handle.abort("the customer cancelled")
+        result = await handle.wait()
+        log.append("rolled back")
+        await asyncio.sleep(BOUND_S)
+
+    assert log.count("copied") == 1
+    assert log[-2:] == ["cleaned up", "rolled back"]
+    assert not result.unproven
+
+
 class Delays(NoFault):
     async def call(self, site, send):
         await asyncio.sleep(60)

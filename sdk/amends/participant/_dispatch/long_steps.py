@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,7 @@ import grpc
 from amends._shared import headers
 from amends._shared.long_steps import checkpoint_in
 from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptRequest, WatchAttemptResponse
+from amends.participant import _subtasks as subtasks
 from amends.participant import _wire as wire
 from amends.participant._reports import Reports
 from amends.participant.context import key_id
@@ -35,11 +37,14 @@ class LongSteps:
         """Run an attempt that holds its key. Its reply says how far it has come."""
         checkpoint = checkpoint_in(step.header(headers.CHECKPOINT))
         reports = Reports(step.step, self._now, call.method.heartbeat_s, checkpoint)
+        reports.task = None if call.method.sync else asyncio.current_task()
         step.state.reports = reports
 
         self._running[step.ledger_key] = step, reports
         try:
             verdict = await run(call, step)
+            if reports.gathered:
+                await asyncio.gather(*map(subtasks.stop, reports.gathered))
         finally:
             self._running.pop(step.ledger_key, None)
 
