@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.assumptions import Explanation, explain_assumptions
+from amends_coordinator.core.model.reports import STOPPED
 from amends_coordinator.core.model.states import IntentState, Outcome
 from amends_coordinator.telemetry.logs import LogTelemetry
 from amends_coordinator.telemetry.runs import began_run, run_change
@@ -126,6 +127,7 @@ class EventFeed(LogTelemetry):
                 error=intent.last_error,
                 in_doubt=intent.unsettled and intent.state is not IntentState.SUCCEEDED,
                 is_sleep=intent.step in saga.plan.sleeps,
+                has_stopped=bool(attempts) and attempts[-1].reason == STOPPED,
                 exception=self._exceptions.get(saga.id, {}).pop(intent.key, ""),
                 retry_in_us=None if intent.next_attempt_time is None else intent.next_attempt_time - self._clock.now(),
             )
@@ -245,7 +247,7 @@ class CallEnded:
 
     `outcome` belongs to the latest attempt, if any. `in_doubt` means that an attempt's result is still unknown.
     `retry_in_us` is the delay before the retry, if there is one. `exception` has the message and the innermost frames
-    of the handler's exception, one per line.
+    of the handler's exception, one per line. `has_stopped` means that a long step has stopped on request.
     """
 
     saga_id: str
@@ -262,6 +264,7 @@ class CallEnded:
     retry_in_us: int | None
     exception: str = ""
     is_sleep: bool = False
+    has_stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -75,6 +75,18 @@ def pending_intent(saga: Saga, *attempts: Attempt, again: Instant | None = None)
     )
 
 
+@pytest.mark.parametrize(("reason", "has_stopped"), [("AMENDS_STOPPED", True), ("AMENDS_SILENT", False)])
+async def test_event_says_whether_a_long_step_has_stopped(saga: Saga, reason: str, has_stopped: bool) -> None:
+    observer = Observer()
+    ended = replace(attempt(1, Outcome.UNKNOWN), reason=reason)
+
+    observer.telemetry.intent_moved(saga, pending_intent(saga, ended, again=NOW))
+
+    (event,) = observer.events
+    assert isinstance(event, feed.CallEnded)
+    assert event.has_stopped == has_stopped
+
+
 async def test_each_transition_is_emitted_once_without_payloads(saga: Saga) -> None:
     observer = Observer()
     observer.telemetry.saga_started(saga)

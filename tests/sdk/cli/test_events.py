@@ -70,6 +70,14 @@ def test_repeated_error_is_abbreviated(capsys: pytest.CaptureFixture[str]) -> No
     ]
 
 
+def test_long_step_that_has_stopped_is_no_failure(capsys: pytest.CaptureFixture[str]) -> None:
+    printer = EventPrinter(ledger="kept")
+    printer.ready("127.0.0.1:7070")
+    printer.print_event(replace(FAILED_CALL, status_code="", error="", has_stopped=True))
+    _, line = capsys.readouterr().out.splitlines()
+    assert line == "t-1  hold → Hold  stopped on request  4 ms  retry in 50 ms"
+
+
 def test_wait_and_sleep_show_no_method(capsys: pytest.CaptureFixture[str]) -> None:
     wait = replace(FAILED_CALL, method="", state=IntentState.WAITING, outcome=None, duration_us=0)
     wait = replace(wait, step="approval", status_code="", error="")

@@ -181,6 +181,8 @@ def _call_line(call: feed.CallEnded, error: str) -> Text:
 def _result(call: feed.CallEnded) -> Text:
     if call.outcome is None or call.state in NOTABLE_STATES:
         return Text(call.state.lower().replace("_", " "), STATE_STYLES[call.state])
+    if call.has_stopped:
+        return Text("stopped on request", QUIET)
 
     text = call.outcome.lower().replace("_", " ")
     style = OUTCOME_STYLES.get(text, BAD)
