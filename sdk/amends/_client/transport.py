@@ -526,7 +526,9 @@ _ADVICE = {
 }
 
 # gRPC reveals the origin of a status only in its message.
-NOT_CONNECTED = re.compile(r"failed to connect to all addresses|DNS resolution failed|errors resolving")
+NOT_CONNECTED = re.compile(
+    r"failed to connect to all addresses|connections to all backends failing|DNS resolution failed|errors resolving"
+)
 _HTTP_STATUS = re.compile(r"http2 header with status: (\d+)")
 _PERMANENT_HTTP_STATUSES = ("400", "401", "403", "413", "431")
 """Every other status is retried. That includes 404, which nginx sends on a timeout if its error page is missing."""

@@ -126,13 +126,13 @@ async def with_aiohttp(url, timeout_s=PATIENT_S, ca_file=None):
         await response.json()
 
 
-def with_grpc(address, timeout_s=PATIENT_S):
-    with grpc.insecure_channel(address) as channel:
+def with_grpc(address, timeout_s=PATIENT_S, options=()):
+    with grpc.insecure_channel(address, options) as channel:
         channel.unary_unary("/shop.Payments/Charge")(b"", timeout=timeout_s)
 
 
-async def with_async_grpc(address, timeout_s=PATIENT_S):
-    async with grpc.aio.insecure_channel(address) as channel:
+async def with_async_grpc(address, timeout_s=PATIENT_S, options=()):
+    async with grpc.aio.insecure_channel(address, options) as channel:
         await channel.unary_unary("/shop.Payments/Charge")(b"", timeout=timeout_s)
 
 
@@ -311,8 +311,9 @@ def test_unavailable_from_a_server_is_no_rejection(post, message):
 
 
 @each_grpc_client
-def test_refused_grpc_connection_is_a_rejection(post):
-    error = error_of(post, CLOSED_ADDRESS)
+@pytest.mark.parametrize("policy", ["pick_first", "round_robin"])
+def test_refused_grpc_connection_is_a_rejection(post, policy):
+    error = error_of(post, CLOSED_ADDRESS, options=[("grpc.lb_policy_name", policy)])
 
     assert is_rejection(error)
     assert is_rejection(error, grpc.RpcError)
