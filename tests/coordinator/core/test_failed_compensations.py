@@ -260,25 +260,6 @@ STALE_AFTER_AN_ERROR = """
 PATIENT = retry(total_s=100, refusals=10)
 
 
-def test_compensation_is_retried_after_an_error_and_a_stale_answer() -> None:
-    """S4: the NOT_FOUND comes from a lagging replica, so the seat is still held."""
-    saga = play(
-        saga_of(step("reserve", budget=PATIENT), read("check")),
-        STALE_AFTER_AN_ERROR
-        + """
-    reserve compensation NOT_FOUND
-      reserve compensation waits until 7s
-    wake
-      call reserve compensation #3
-    reserve compensation OK
-      reserve compensation SUCCEEDED
-      saga COMPENSATED
-    """,
-    )
-
-    assert not saga.unproven
-
-
 @pytest.mark.parametrize("code", ["NOT_FOUND", "DATA_LOSS"])
 def test_third_answer_that_nothing_is_left_to_undo_is_believed(code: str) -> None:
     """L1: the first attempt has done the work. A listed code counts whether or not it is a refusal."""

@@ -40,7 +40,10 @@ async def test_seat_is_freed_although_a_replica_lags(shop, errors):
         await saga.call(hold(item))
         await saga.pivot("pay", shop.do("pay", is_refused=True))
 
-    assert isinstance(await shop.run(book), Compensated)
+    end = await shop.run(book)
+
+    assert isinstance(end, Compensated)
+    assert not end.unproven
     assert shop.log == ["hold", "release"]
 
 
