@@ -96,9 +96,9 @@ class Executor:
         """
         async with self._tasks:
             try:
+                self._calls.on_report = self._on_report
                 self._apply_instructions(instructions)
                 self._admission.on_ready = self._on_call_ready
-                self._calls.on_report = self._on_report
                 if len(self._admission.waiters) > len(self._calls.due):  # a wait may have ended during the insert
                     self._events.append(Woken(self._context.event_context()))
                 if first is not None:

@@ -11,8 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
-from msgspec.structs import replace
-
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 
@@ -93,14 +91,12 @@ class WatchedLedger(MemoryLedger):
         return await self._around(watched, lambda: super(WatchedLedger, self).append(write))
 
     def _only_records_report(self, write: Write) -> bool:
-        if len(write.intents) != 1 or write.dead_letters or not write.intents[0].has_reported:
-            return False
-
-        (call,) = write.intents
-        stored = self.store.records[write.saga.id].stored.saga
-        before = stored.intent(*call.key)
-        has_same_call = before and call == replace(before, progress=call.progress, updated_time=call.updated_time)
-        return bool(has_same_call) and stored.state is write.saga.state
+        """Between its first report and its end, only a report changes an attempt."""
+        match write.intents:
+            case [call] if call.has_reported and call.attempts[-1].end_time is None and not write.dead_letters:
+                return self.store.records[write.saga.id].stored.saga.state is write.saga.state
+            case _:
+                return False
 
     async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
         watched = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb if audit else "")
