@@ -91,7 +91,9 @@ EXEMPT = {
     ),
     "every generated transaction writes, and `Service.step` has the same option": ("Service.transaction(read_only)",),
     "no generated function is renamed": ("Service.saga(aliases)",),
-    "it erases the records that the oracle reads, and changes no outcome": ("PurgeSaga",),
+    "it erases the records that the oracle reads, and changes no outcome": (
+        *(f"PurgeSaga({field})" for field in ("saga_id", "validate_only", "reason", "claimed_actor")),
+    ),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }

@@ -43,7 +43,7 @@ def guess_the_pivot(monkeypatch: pytest.MonkeyPatch) -> None:
 def forget_orphans(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a crash, retry in-flight calls as if they had never been sent."""
 
-    def repeat(draft: Draft, found: Saga) -> None:
+    def repeat(draft: Draft, found: Saga, event: object) -> None:
         for intent in draft.intents:
             if intent.in_flight:
                 closed = draft.close_attempt(intent, AttemptResult(outcome=Outcome.NOT_SENT))
