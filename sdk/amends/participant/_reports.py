@@ -176,7 +176,7 @@ def _warn_of_unwatched(step: str) -> None:
     log.warning(
         "no coordinator asks for the reports of step %s, so a rollback cannot stop it, and a restart may repeat its "
         "work. That is expected if its saga began before the step had heartbeat=, or on a coordinator of release "
-        "0.9.0. Otherwise let calls of amends.internal.v1alpha1.LongStepService through your proxy and interceptors. "
-        "This is logged once",
+        "0.9.0. If it blocks the event loop, make it a `def` step. Otherwise let calls of "
+        "amends.internal.v1alpha1.LongStepService through your proxy and interceptors. This is logged once",
         step,
     )

@@ -8,6 +8,7 @@ import pytest
 
 import amends
 from amends import Compensated, RunningSaga, Service, current_step
+from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -21,7 +22,7 @@ async def in_report_while(work):
 async def in_gather(work):
     async def keep_reporting():
         while True:
-            await asyncio.sleep(0.05)
+            await pause()
             current_step().report()
 
     await asyncio.gather(asyncio.get_running_loop().run_in_executor(None, work), keep_reporting())
