@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -15,13 +16,11 @@ from amends._definition.payloads.public_json import public_json
 from amends._shared.long_steps import CHECKPOINT_LIMIT_BYTES
 from amends.errors import DefinitionError, UnreadablePayloadError, WrongMessageError
 from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptResponse
-from amends.participant._subtasks import gathered_by
 from amends.participant._wire import log
 from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, StepStopped, TryLater, leaves_of
 
 if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptRequest
 
@@ -47,13 +46,14 @@ class Reports:
         must_stop: The next report raises `StepStopped`.
         has_raised: A report has done so.
         task: The task of an async handler with a heartbeat.
-        gathered: What that task was waiting for in `asyncio.gather` when a report raised.
+        has_loose_tasks: The handler has stopped, but some of its tasks may go on until their own next reports.
     """
 
     must_stop = False
     has_raised = False
-    task: asyncio.Task[Any] | None = None
-    gathered: Sequence[asyncio.Future[Any]] = ()
+    task: object = None
+    has_loose_tasks = False
+    _subtask_stops: tuple[StepStopped, ...] = ()
 
     def __init__(
         self, step: str, now: Callable[[], float], heartbeat_s: float = 0.0, checkpoint: bytes | None = None
@@ -90,10 +90,17 @@ class Reports:
             _warn_of_unwatched(self._step)
 
         if self.has_raised or self.must_stop or has_call_ended or now_s >= self._permit_end_s:
-            self.gathered = self.gathered or gathered_by(self.task)
             self.has_raised = True
-            raise StepStopped(f"step {self._step} must stop")
+            raise self._new_stop()
         self._call_hooks()
+
+    def _new_stop(self) -> StepStopped:
+        """Return a `StepStopped`, and remember it if it is raised in a task that the handler has started."""
+        stop = StepStopped(f"step {self._step} must stop")
+        with suppress(RuntimeError):  # A thread has no task.
+            if self.task not in (None, asyncio.current_task()):
+                self._subtask_stops += (stop,)
+        return stop
 
     def _store(self, progress: object, checkpoint: object) -> None:
         """Keep both values or neither."""
@@ -151,6 +158,10 @@ class Reports:
         A handler that has swallowed `StepStopped` has done only part of its work, so its result does not count. A
         failure of its cleanup stays a failure. `open_write` names a request that may still take effect.
         """
+        if error in self._subtask_stops:
+            # `asyncio.gather` raises its first exception while its other tasks go on. A task group wraps it instead.
+            self.has_loose_tasks = True
+            return OutcomeUnknownError("the step has stopped, but its other tasks may go on: use asyncio.TaskGroup")
         if self.has_raised and (error is None or _is_clean_stop(error)):
             if open_write is None:
                 return StepStopped(f"step {self._step} has stopped")

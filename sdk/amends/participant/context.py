@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
@@ -37,7 +37,6 @@ from amends._shared.headers import (
 from amends._shared.step_warnings import step_variable
 from amends.errors import DefinitionError
 from amends.participant._reports import Reports
-from amends.participant._subtasks import wait_for_threads
 from amends.participant._wire import cut_utf8
 from amends.participant.errors import REFUSAL_CODES, NotInStep, StepStopped
 
@@ -450,24 +449,31 @@ class StepContext:
         """Await one long call, such as `process.wait()`, and report meanwhile.
 
         If the step must stop, this cancels the call, waits for it to end, and raises `StepStopped`. Only `timeout=`
-        notices if the call hangs. A thread cannot be cancelled, so this waits for it. Let it call `report` itself.
+        notices if the call hangs. `asyncio.to_thread` cannot be cancelled, so this only waits for it. Let that thread
+        call `report` instead.
         """
         heartbeat_s = self.state.reports.heartbeat_s if self.state.reports else 0.0
         interval_s = min(heartbeat_s / 4, REPORT_INTERVAL_S) or REPORT_INTERVAL_S
 
-        async def keep_reporting() -> T:
-            while True:
-                await asyncio.sleep(interval_s)
-                self.report()
+        async def keep_reporting() -> None:
+            with suppress(StepStopped):
+                while True:
+                    await asyncio.sleep(interval_s)
+                    self.report()
 
+        # A cancelled thread would seem to have ended. `run_in_executor` returns a plain future.
+        is_thread = type(work) is asyncio.Future or getattr(work, "__name__", "") == asyncio.to_thread.__name__
         task = asyncio.ensure_future(work)
         reporting = asyncio.create_task(keep_reporting(), name=REPORTING_TASK)
         try:
             self.report()
             await asyncio.wait([task, reporting], return_when=asyncio.FIRST_COMPLETED)
-            return reporting.result() if reporting.done() else task.result()
+            if reporting.done():
+                self.report()  # It raises again, now in the caller's task.
+            return task.result()
         except StepStopped:
-            await wait_for_threads(task)
+            if is_thread:
+                await asyncio.wait([task])
             raise
         finally:
             reporting.cancel()

@@ -8,7 +8,6 @@ import pytest
 
 import amends
 from amends import Compensated, RunningSaga, Service, current_step
-from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -19,16 +18,11 @@ async def in_report_while(work):
     await current_step().report_while(asyncio.to_thread(work))
 
 
-async def in_gather(work):
-    async def keep_reporting():
-        while True:
-            await pause()
-            current_step().report()
-
-    await asyncio.gather(asyncio.get_running_loop().run_in_executor(None, work), keep_reporting())
+async def in_executor(work):
+    await current_step().report_while(asyncio.get_running_loop().run_in_executor(None, work))
 
 
-@pytest.mark.parametrize("run", [in_report_while, in_gather])
+@pytest.mark.parametrize("run", [in_report_while, in_executor])
 @pytest.mark.parametrize(
     ("heartbeat_s", "ends_in_time"), [(BOUND_S, True), (1, False)], ids=["thread ends", "thread outlasts the heartbeat"]
 )

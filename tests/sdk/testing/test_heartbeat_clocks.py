@@ -261,23 +261,34 @@ async def test_abort_kills_a_subprocess():
     assert not result.unproven
 
 
-@on_virtual_time
-async def test_stop_ends_the_other_tasks_of_a_gather_before_the_rollback():
-    log = []
-    slots = asyncio.Semaphore(2)
+async def in_task_group(pieces):
+    async with asyncio.TaskGroup() as tasks:
+        for piece in pieces:
+            tasks.create_task(piece)
 
-    async def copy(duration_s):
-        async with slots:
-            try:
-                await asyncio.sleep(duration_s)
-                log.append("copied")
-            finally:
-                await asyncio.sleep(0.5)
-                log.append("cleaned up")
+
+@pytest.mark.parametrize(
+    ("run_together", "is_proven"),
+    [
+        (in_task_group, True),
+        (lambda pieces: asyncio.gather(*pieces, return_exceptions=True), True),
+        (lambda pieces: asyncio.gather(*pieces), False),
+    ],
+    ids=["task group", "gather that waits for all", "gather"],
+)
+@on_virtual_time
+async def test_tasks_of_a_stopped_step_end_before_the_rollback(run_together, is_proven):
+    """`asyncio.gather` leaves its other tasks running, so its handler cannot confirm the stop (S4)."""
+    log = []
+
+    async def copy(piece_s):
+        while True:
+            await asyncio.sleep(piece_s)
+            log.append("copied")
             current_step().report()
 
     async def restore(name: str) -> None:
-        await asyncio.gather(*map(copy, [1, 3, 3, 3]))
+        await run_together([copy(1), copy(3)])
 
     async with started(restore) as (_, handle):
         await asyncio.sleep(0.5)
@@ -286,9 +297,8 @@ async def test_stop_ends_the_other_tasks_of_a_gather_before_the_rollback():
         log.append("rolled back")
         await asyncio.sleep(BOUND_S)
 
-    assert log.count("copied") == 1
-    assert log[-2:] == ["cleaned up", "rolled back"]
-    assert not result.unproven
+    assert log[-1] == "rolled back"
+    assert result.unproven != is_proven
 
 
 class Delays(NoFault):

@@ -11,7 +11,6 @@ import grpc
 from amends._shared import headers
 from amends._shared.long_steps import checkpoint_in
 from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptRequest, WatchAttemptResponse
-from amends.participant import _subtasks as subtasks
 from amends.participant import _wire as wire
 from amends.participant._reports import Reports
 from amends.participant.context import key_id
@@ -43,11 +42,11 @@ class LongSteps:
         self._running[step.ledger_key] = step, reports
         try:
             verdict = await run(call, step)
-            if reports.gathered:
-                await asyncio.gather(*map(subtasks.stop, reports.gathered))
         finally:
             self._running.pop(step.ledger_key, None)
 
+        if reports.has_loose_tasks:
+            return verdict  # Without a last report, the coordinator gives them a heartbeat in which to stop.
         report = headers.PROGRESS, reports.latest().SerializeToString()
         if not isinstance(verdict, wire.Refusal):
             # The saga's `rejected_if` may turn a response into a rejection, which a checkpoint contradicts.
