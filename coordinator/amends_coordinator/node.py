@@ -272,7 +272,7 @@ class Coordinator:
                 await traces.replay(self._ledger, peer, fenced_time=self._clock.now())
 
     async def _compare_settings(self) -> None:
-        """Warn about each peer with other shared settings. One that another release does not record is no difference."""
+        """Warn about each peer with other shared settings. One that a release does not record is no difference."""
         own = self._settings.recorded().shared
         while True:
             peer = await self._engine.membership.live_peers.get()

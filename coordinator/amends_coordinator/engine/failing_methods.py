@@ -56,7 +56,7 @@ def judge(saga_count: int, calls: Iterable[Intent], before: Instant) -> FailingM
 
 
 def _failures(call: Intent) -> list[Attempt]:
-    """Return the attempts since the last success, poll or stop, newest first. Holds and functions have their own reports."""
+    """Return the attempts since the last success, poll or stop, newest first. Holds and functions report their own."""
     if call.was_held or (call.step == LAUNCH and failure_of(call.attempts, call.refusals, call.last_error)):
         return []
     ended = (attempt for attempt in reversed(call.attempts) if attempt.outcome is not None)

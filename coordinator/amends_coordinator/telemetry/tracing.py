@@ -514,6 +514,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         outcome = attempt.outcome or Outcome.UNKNOWN
         # A launch succeeds once it reaches its worker, so only its `reason` shows that the run failed.
         run_error = attempt.reason if began_run(intent, attempt) else ""
+        benign_outcome = BENIGN_OUTCOMES.get(attempt.reason)
         attributes: _Attributes = {
             names.RPC_SYSTEM: names.GRPC,
             names.RPC_METHOD: intent.method,
@@ -522,7 +523,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
             names.TRACE_DIRECTION: intent.direction.value.lower(),
             names.TRACE_ATTEMPT: attempt.number,
             names.TRACE_NODE: attempt.node,
-            names.TRACE_OUTCOME: RUN_FAILED if run_error else outcome.value.lower(),
+            names.TRACE_OUTCOME: RUN_FAILED if run_error else benign_outcome or outcome.value.lower(),
         }
         if attempt.reason:
             attributes[names.TRACE_REASON] = attempt.reason
@@ -535,9 +536,7 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
         end_time = attempt.end_time or intent.updated_time
         error = None
         message = ""
-        if attempt.reason in BENIGN_OUTCOMES:
-            attributes[names.TRACE_OUTCOME] = BENIGN_OUTCOMES[attempt.reason]
-        elif run_error or attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED:
+        if not benign_outcome and (run_error or attempt.status_code != "OK" or outcome is not Outcome.SUCCEEDED):
             error = run_error or attempt.status_code or outcome.value.lower()
             attributes[names.ERROR_TYPE] = error
             message = _error_message(saga, intent, attempt)

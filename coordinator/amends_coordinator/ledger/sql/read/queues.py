@@ -47,7 +47,7 @@ QUEUE_NAME = _CALL.method + " at " + _CALL.participant
 
 
 def is_polling(call: Columns) -> ColumnElement[bool]:
-    """See `Intent.is_polling`. This tests the text of the attempts, because a JSON function would fail on a corrupt row.
+    """See `Intent.is_polling`. This tests the attempts' text, because a JSON function would fail on a corrupt row.
 
     Only an attempt in flight can follow the last one that has ended, and it has no reason yet.
     """
