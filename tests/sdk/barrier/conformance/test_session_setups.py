@@ -141,7 +141,7 @@ async def test_session_that_routes_only_a_flush_is_told_what_to_write(database, 
     async with declared_step(database, add_effect, sessions_like(database, RoutingSession)) as call:
         answer = await call()
     assert is_try_later(answer)
-    assert "get_bind() must return it for an UPDATE" in answer.text
+    assert "get_bind() must return the primary for an UPDATE" in answer.text
 
 
 @pytest.mark.parametrize("key", [Ticket, Ticket.__table__, Base], ids=["mapper", "table", "base"])
