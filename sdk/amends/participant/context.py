@@ -461,9 +461,9 @@ class StepContext:
                     await asyncio.sleep(interval_s)
                     self.report()
 
-        # A cancelled thread would seem to have ended. `run_in_executor` returns a plain future.
-        is_thread = type(work) is asyncio.Future or getattr(work, "__name__", "") == asyncio.to_thread.__name__
         task = asyncio.ensure_future(work)
+        # A cancelled thread would seem to have ended. `run_in_executor` returns a plain future.
+        is_thread = type(task) is asyncio.Future or getattr(work, "__name__", "") == asyncio.to_thread.__name__
         reporting = asyncio.create_task(keep_reporting(), name=REPORTING_TASK)
         try:
             self.report()
