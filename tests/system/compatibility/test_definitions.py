@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from amends.v1.saga_definition_pb2 import SagaDefinition
+from amends_coordinator.definitions.protobuf.descriptors import ANNOTATIONS_FILE
+from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.processes import CHECKOUT
 from tests.support.release import python_path
 from tests.system.compatibility import validated_payloads
@@ -19,9 +22,19 @@ def definition(tree):
     environment = {**os.environ, "PYTHONPATH": python_path(tree)}
     sdk, content = subprocess.check_output(command, cwd=CHECKOUT, env=environment, text=True, timeout=120).splitlines()
     assert Path(sdk).is_relative_to(tree / "sdk")
-    return bytes.fromhex(content)
+    return SagaDefinition.FromString(bytes.fromhex(content))
+
+
+def without_annotations_file(written):
+    """That file gains a field with each new step option, and no version covers it."""
+    files = written.descriptors.file
+    del files[[file.name for file in files].index(ANNOTATIONS_FILE)]
+    return written.SerializeToString(deterministic=True)
 
 
 @pytest.mark.sampled(2)
 def test_derived_message_names_and_validator_digests_equal_those_of_the_release(recent_release):
-    assert definition(CHECKOUT) == definition(recent_release)
+    current, released = definition(CHECKOUT), definition(recent_release)
+
+    assert resolve(current).version == resolve(released).version
+    assert without_annotations_file(current) == without_annotations_file(released)

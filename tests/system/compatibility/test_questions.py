@@ -1,8 +1,11 @@
 """A coordinator of release 0.7.0 runs a function that replies, but cannot return its replies."""
 
+import asyncio
+
 import pytest
 
 from amends import NotYetError, SagaClient
+from amends_coordinator.ledger.factory import upgrade
 from tests.support.release import python_path
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.questions import BOUND, box_office, buy, close, sell
@@ -13,8 +16,9 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(4
 GUESTS = [f"guest-{number}" for number in range(2)]
 
 
-async def test_saga_moves_between_releases_and_keeps_its_replies(eighth_release, tmp_path):
-    url = f"sqlite:///{tmp_path / 'ledger.db'}"
+async def test_saga_moves_between_releases_and_keeps_its_replies(eighth_release, postgres_database, tmp_path):
+    url = postgres_database  # On SQLite, a release cannot open a ledger with a later revision.
+    await asyncio.to_thread(upgrade, url)
     async with in_process_coordinator(tmp_path, ledger_url=url) as node, box_office(node.address):
         handle = await node.client.start(sell(), saga_id="s")
         await handle.ask(buy, "ann", event_id="ann", timeout=BOUND)

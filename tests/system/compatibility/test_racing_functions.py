@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from amends import SagaClient
+from amends_coordinator.ledger.factory import upgrade
 from tests.support.release import migrate, python_path
 from tests.support.scenarios import races
 from tests.support.scenarios.coordinator import in_process_coordinator
@@ -121,9 +122,10 @@ async def fall_back(client):
     return handle
 
 
-async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(eighth_release, tmp_path):
+async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(eighth_release, postgres_database, tmp_path):
     released = python_path(eighth_release)
-    ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
+    ledger_url = postgres_database  # On SQLite, a release cannot open a ledger with a later revision.
+    await asyncio.to_thread(upgrade, ledger_url)
     async with (
         in_process_coordinator(tmp_path, ledger_url=ledger_url) as node,
         serving("functions", races.functions, node.address),
