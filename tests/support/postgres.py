@@ -295,12 +295,14 @@ class LedgerDatabases:
     def __init__(self, server: PostgresServer) -> None:
         # Import lazily, because every test run loads this module.
         from amends_coordinator.ledger.factory import upgrade
-        from amends_coordinator.ledger.sql.schema import metadata
+        from amends_coordinator.ledger.sql.schema import compatibility, metadata
 
         self.server = server
         self._template = server.create_database()
         upgrade(server.url(self._template))
-        self._empty = ";".join(f"DELETE FROM {table.name}" for table in reversed(metadata.sorted_tables)).encode()
+        # The row of `compatibility` belongs to the schema. Without it, no earlier release opens the ledger.
+        tables = [table for table in reversed(metadata.sorted_tables) if table is not compatibility]
+        self._empty = ";".join(f"DELETE FROM {table.name}" for table in tables).encode()
         self._free: list[str] = []
 
     def take(self) -> str:
