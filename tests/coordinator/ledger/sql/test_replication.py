@@ -194,6 +194,7 @@ CALLS = {
     "release_orphans": lambda ledger: ledger.release_orphans(),
     "release_due": lambda ledger: ledger.release_due(after(0), limit=1),
     "purge": lambda ledger: ledger.purge(ended_before=after(0), limit=1),
+    "purge_saga": lambda ledger: ledger.purge_saga("old", entry("old", 6)),
     "find_expired": lambda ledger: ledger.find_expired(written_before=after(0), after=0, limit=1),
     "delete_expired": lambda ledger: ledger.delete_expired([], written_before=after(0)),
     "load": lambda ledger: ledger.load("new"),
