@@ -71,7 +71,7 @@ async def alert_scenario(data: Path) -> AsyncGenerator[AlertScenario]:
         await fail_one_run(coordinator)
         await break_a_function(coordinator)
         await coordinator.announce("steps", participant.address)
-        participant.plan["a/action"] = [POLL, Reply()]
+        participant.plan["a/action"] = [POLL, STOP, Reply()]
         await run(coordinator, "order-1042")
         participant.plan["b/action"] = [NO]
         await run(coordinator, "order-1041")
