@@ -33,7 +33,7 @@ from amends._definition.saga_functions import SagaFunction, requires_options
 from amends._definition.service_files import service_file
 from amends._definition.signals import Signal, declared_signals, reply_class
 from amends._definition.signatures import signature_of
-from amends._definition.step_declarations import StepDeclaration, check_timeout
+from amends._definition.step_declarations import StepDeclaration, warn_of_long_timeout
 from amends._definition.step_signatures import is_method_step
 from amends._inference import database_writes
 from amends._shared import engine_events
@@ -380,14 +380,13 @@ class Service(BaseService):
         *,
         is_transaction: bool,
     ) -> FunctionStep[Any, Any]:
-        if self._timeout and not (declared.get("timeout") or declared.get("heartbeat")) and is_user_step(function):
-            check_timeout(self.name, self._timeout)
-
         step_class: Any = MethodStep if is_method_step(function) else FunctionStep
         step: FunctionStep[Any, Any] = step_class(
             self, function, self._reserve, aliases, is_transaction=is_transaction, **declared
         )
         step.limits = declared_limits(f"{self.name}/{step.rpc}", concurrency, rate) + self._limits
+        if is_user_step(function) and not declared.get("heartbeat"):
+            warn_of_long_timeout(step.name, declared.get("timeout") or self._timeout)
 
         # `amends.http` sees database writes through listeners, which are unsafe to add once other threads query.
         has_promise = self.ignore_database_writes or self.barrier or self.barrier_attribute

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any, Literal, TypedDict
@@ -11,8 +12,15 @@ from amends._definition.step_names import snake_case
 from amends._shared.long_steps import LONGEST_TIMEOUT, SHORTEST_HEARTBEAT
 from amends.errors import AmendsError, DefinitionError
 
+log = logging.getLogger("amends.definition")
+
 LOST_REPLY_ERRORS = (TimeoutError, ConnectionResetError)
 """After these, the other system may have done the work."""
+
+_TIMEOUT_ADVICE = (
+    "One attempt may take at most an hour. A step with heartbeat= that reports checkpoints can work for longer, "
+    "because each attempt resumes where the last one ended"
+)
 
 
 class StepDeclaration(TypedDict, total=False):
@@ -32,7 +40,7 @@ def check_declaration(step: str, options: Mapping[str, Any]) -> None:
     """Raise `DefinitionError` for an invalid option. `rejection_reasons` checks `rejects`."""
     if unknown := options.keys() - StepDeclaration.__annotations__:
         raise DefinitionError(f"step {step} takes no {min(unknown)}=")
-    check_timeout(f"step {step}", options.get("timeout"))
+    check_duration(f"step {step}: timeout", options.get("timeout"))
     _check_heartbeat(step, options.get("heartbeat"), options.get("timeout") or LONGEST_TIMEOUT)
     for name, expected in (("retry", Retry), ("read_only", bool), ("sealed", bool)):
         check_type(f"step {step}: {name}", options.get(name), expected)
@@ -43,19 +51,20 @@ def check_declaration(step: str, options: Mapping[str, Any]) -> None:
         raise DefinitionError(f"step {step}: sealed=True needs rejects=. A Rejected that you raise has its own sealed=")
 
 
-def check_timeout(where: str, timeout: timedelta | None) -> None:
-    """Raise `DefinitionError` for an attempt's timeout that the coordinator would refuse."""
-    check_duration(f"{where}: timeout", timeout)
+def warn_of_long_timeout(step: str, timeout: timedelta | None) -> None:
+    """This is no error, because each call may override the timeout, or no saga may call the step."""
     if timeout is not None and timeout > LONGEST_TIMEOUT:
-        raise DefinitionError(
-            f"{where}: the timeout of one attempt is at most an hour, got {timeout}. For longer work, declare "
-            "heartbeat= and report checkpoints, so that each attempt resumes where the last one ended"
-        )
+        log.warning("step %s: a saga cannot use its timeout of %s. %s", step, timeout, _TIMEOUT_ADVICE)
 
 
 def _check_heartbeat(step: str, heartbeat: timedelta | None, timeout: timedelta) -> None:
     check_duration(f"step {step}: heartbeat", heartbeat)
-    if heartbeat is not None and not SHORTEST_HEARTBEAT <= heartbeat < timeout:
+    if heartbeat is None:
+        return
+
+    if timeout > LONGEST_TIMEOUT:
+        raise DefinitionError(f"step {step}: the timeout of {timeout} is too long. {_TIMEOUT_ADVICE}")
+    if not SHORTEST_HEARTBEAT <= heartbeat < timeout:
         raise DefinitionError(
             f"step {step}: heartbeat must be at least 100 ms, and shorter than the timeout ({timeout}), got {heartbeat}"
         )

@@ -513,7 +513,7 @@ async def test_checkpoint_of_another_type_counts_as_none():
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ({"timeout": 2 * HOUR}, "at most an hour, got 2:00:00. For longer work, declare heartbeat="),
+        ({"heartbeat": HEARTBEAT, "timeout": 2 * HOUR}, "too long. One attempt may take at most an hour"),
         ({"heartbeat": timedelta(milliseconds=10)}, "at least 100 ms"),
         ({"heartbeat": HEARTBEAT, "timeout": HEARTBEAT}, "shorter than the timeout"),
         ({"heartbeat": 5}, "pass a timedelta"),
@@ -526,11 +526,26 @@ def test_decorator_refuses_times_that_cannot_work(options, problem):
         Service("heartbeats.Refused").step(work, **options)
 
 
-def test_decorator_refuses_a_long_timeout_of_its_service_only_if_the_step_inherits_it():
-    def work(name: str) -> None: ...
+@pytest.mark.parametrize(
+    ("service_timeout", "step_timeout", "is_warned"),
+    [(None, 2 * HOUR, True), (2 * HOUR, None, True), (2 * HOUR, HOUR, False)],
+    ids=["own", "inherited", "overridden"],
+)
+@on_virtual_time
+async def test_timeout_of_over_an_hour_only_warns(service_timeout, step_timeout, is_warned, caplog):
+    """A call may override it, and such a program commits in release 0.9.0."""
+    service = Service("heartbeats.Slow", timeout=service_timeout, barrier=False)
+    functions = Service("heartbeats.Hurried", barrier=False)
 
-    service = Service("heartbeats.Slow", timeout=2 * HOUR)
+    @service.step(timeout=step_timeout, read_only=True)
+    async def work(name: str) -> None: ...
 
-    with pytest.raises(DefinitionError, match="Slow: the timeout of one attempt is at most an hour"):
-        service.step(work)
-    assert service.step(work, timeout=HOUR).name == "work"
+    @functions.saga(timeout=HOUR)
+    async def hurried(saga: RunningSaga, name: str) -> None:
+        await saga.call(work(name), timeout=HEARTBEAT)
+
+    async with Rehearsal({"slow": [service, functions]}) as rehearsal:
+        end = await rehearsal.client.run(hurried, "db")
+
+    assert isinstance(end, Committed)
+    assert ("step work: a saga cannot use its timeout of 2:00:00" in caplog.text) == is_warned
