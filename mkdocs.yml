@@ -137,6 +137,7 @@ nav:
       - reference/api.md
       - reference/definitions.md
       - reference/replay.md
+      - reference/warnings.md
       - reference/calls.md
       - reference/saga-states.md
       - reference/payloads.md

@@ -20,7 +20,7 @@ from tests.support.postgres import NOT_TESTED, LedgerDatabases, PostgresServer, 
 from tests.support.processes import CHECKOUT
 
 # The installed project also registers this plugin by entry point. pytest loads it once.
-pytest_plugins = ("amends.testing.plugin",)
+pytest_plugins = ("amends.testing.plugin", "tests.support.catalogue")
 
 # pytest shows the values of a failed `assert` only in test modules and in those named here.
 pytest.register_assert_rewrite("tests.coordinator.telemetry.spans", "tests.sdk.langgraph.graphs")

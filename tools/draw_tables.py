@@ -29,6 +29,7 @@ from sqlalchemy.schema import CreateIndex, CreateTable
 
 from amends import Saga, barrier
 from amends._shared import headers
+from amends._shared.catalogue import entries
 from amends.testing._matrix.cases import cases_of
 from amends.testing._matrix.catalogue import RESUMED, STOPPED_AT_REPORT, WEBHOOK
 from amends.v1.error_reason_pb2 import ErrorReason
@@ -143,6 +144,17 @@ def log_events() -> str:
     return table(
         ("`event`", "Level", "Meaning"), ((f"`{event}`", level.lower(), text) for event, level, text in events)
     )
+
+
+def warning_entries() -> str:
+    """Give each module of the catalogue a section, and each of its codes an entry."""
+    paragraphs: list[str] = []
+    for module, kinds in entries.SECTIONS.items():
+        paragraphs.append(f"## {inspect.cleandoc(module.__doc__ or '').replace('.', '', 1)}")
+        for kind in kinds:
+            paragraphs.append(f"### `{kind.code}`")
+            paragraphs.append(f"*{kind.level.capitalize()}, logger `{kind.logger}`.* {kind.explanation}")
+    return "\n\n".join(paragraphs) + "\n"
 
 
 def settings() -> str:
@@ -263,6 +275,7 @@ GENERATORS: Mapping[str, Callable[[], str]] = {
     "trailers": lambda: header_table("Trailer", "# Trailers"),
     "client-headers": lambda: header_table("Header", "# From a client to the coordinator"),
     "log-events": log_events,
+    "warnings": warning_entries,
     "metrics": metrics,
     "faults": faults,
     "saga-states": lambda: state_diagram(SAGA_TRANSITIONS, "RUNNING"),

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-from functools import lru_cache
 from typing import TYPE_CHECKING
+
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import ATTEMPTS_EXCEED_BUDGET
 
 if TYPE_CHECKING:
     from amends.v1.saga_definition_pb2 import Call
@@ -33,14 +34,4 @@ def check_attempts(call: Call, *, must_succeed: bool) -> None:
     initial_us = policy.initial_delay.ToMicroseconds() or initial_us
     maximum_us = policy.maximum_delay.ToMicroseconds() or max(maximum_us, initial_us)
     if max(total_delay_us(count, initial_us, maximum_us), call.timeout.ToMicroseconds()) >= total_us:
-        _warn_once(
-            f"{call.method} has maximum_attempts={count}, but that many attempts may not fit in the default"
-            f" total_timeout of {total_us / 1e6:g} s, which guarantees only {MINIMUM_ATTEMPTS};"
-            " set a longer total_timeout"
-        )
-
-
-@lru_cache(maxsize=1_000)
-def _warn_once(text: str) -> None:
-    """A saga function builds its steps again in every run."""
-    logging.getLogger("amends.definition").warning("%s", text)
+        emit(ATTEMPTS_EXCEED_BUDGET(call.method, count=count, total_s=total_us / 1e6, minimum=MINIMUM_ATTEMPTS))

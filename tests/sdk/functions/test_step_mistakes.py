@@ -224,6 +224,7 @@ async def test_rehearsal_lists_a_signal_that_is_dropped_as_a_repeat(shop):
     assert warning.startswith("a saga already has an equal signal 'pause'")
 
 
+@pytest.mark.provokes("flask-context")
 @on_virtual_time
 async def test_rehearsal_warns_of_a_flask_context_that_its_steps_share(shop):
     flask = pytest.importorskip("flask")

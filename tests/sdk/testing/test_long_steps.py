@@ -9,7 +9,6 @@ import grpc
 import pytest
 
 from amends import Committed, OnUnknown, Rejected, Retry, RunningSaga, Saga, Service, StepFailed
-from amends._shared import retries
 from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
@@ -211,9 +210,9 @@ def test_best_effort_step_survives_the_restart_of_its_worker():
     assert run(main).intents[0].attempts[-1].status_code == "OK"
 
 
+@pytest.mark.provokes("attempts-exceed-budget")
 @pytest.mark.parametrize("kind", KINDS)
 def test_attempts_that_cannot_fit_get_a_warning(kind, caplog):
-    retries._warn_once.cache_clear()
     fault = Crashes(0)
     # Each kind has its own count, because a client caches the steps that it has built.
     roll_back(kind, fault, retry=Retry(maximum_attempts=10 + KINDS.index(kind), initial_delay=MINUTE))
@@ -235,7 +234,6 @@ def test_attempts_that_cannot_fit_get_a_warning(kind, caplog):
     ],
 )
 def test_only_a_default_budget_gets_the_warning(options, is_warned, caplog):
-    retries._warn_once.cache_clear()
     warnings = explain(resolve(declared(**options).definition())).warnings
     assert "total_timeout" not in str(warnings)  # That would fail `amends check --strict`.
     assert ("total_timeout" in caplog.text) == is_warned

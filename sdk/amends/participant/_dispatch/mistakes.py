@@ -14,6 +14,8 @@ from amends._definition.functions import FunctionStep
 from amends._definition.parameters import RESPONSE
 from amends._definition.payloads.derive import declares_removed_fields
 from amends._shared import headers
+from amends._shared.catalogue.emitting import Collector, emit
+from amends._shared.catalogue.entries.steps import FLASK_CONTEXT
 from amends._shared.payloads.marks import has_undeclared_field, python_messages
 from amends._shared.step_warnings import warn_in_step
 from amends.participant.context import Direction, current_step_or_none
@@ -40,15 +42,11 @@ def check_false_result(function: Callable[..., object]) -> None:
         )
 
 
-def check_flask_context(warn: Callable[[str], None]) -> None:
+def check_flask_context(collector: Collector | None = None) -> None:
     """Warn if a server starts in a Flask application context, because every handler inherits that context."""
     flask = sys.modules.get("flask")
     if flask is not None and flask.has_app_context():
-        warn(
-            "the steps are served inside a Flask application context, so they all share one `g` and one `db.session`,"
-            " and writes can be lost. Serve them outside it, as in contextvars.Context().run(asyncio.run,"
-            " server.serve()), and enter `with app.app_context():` in each step that needs it"
-        )
+        emit(FLASK_CONTEXT(""), collector=collector)
 
 
 def checked_field_numbers() -> tuple[int, ...]:

@@ -1,0 +1,122 @@
+"""Sends each warning that no team has accepted to a log, or to the rehearsal that collects it."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from functools import lru_cache
+from itertools import count
+
+from amends._shared.catalogue.entries import KINDS
+from amends._shared.catalogue.entries.acceptance import UNKNOWN_WARNING_CODE
+from amends._shared.catalogue.kinds import WarningText
+
+ACCEPT_VARIABLE = "AMENDS_ACCEPT_WARNINGS"
+REMEMBERED_WARNINGS = 10_000
+"""A process that has more distinct warnings than this may log one again."""
+
+_accepted: set[tuple[str, str]] = set()
+"""Each code that the program has accepted, with a name or ""."""
+
+
+@dataclass(slots=True)
+class Collector:
+    """The warnings of one rehearsal. It gets each of them, even if the process has logged it before."""
+
+    mistakes: list[WarningText] = field(default_factory=list[WarningText])
+    notices: list[WarningText] = field(default_factory=list[WarningText])
+
+
+current_collector: ContextVar[Collector | None] = ContextVar("amends_warning_collector", default=None)
+"""A rehearsal sets this for the handlers that it runs."""
+
+
+def emit(
+    warning: WarningText,
+    *,
+    saga_id: str = "",
+    collector: Collector | None = None,
+    log: Callable[[str], object] | None = None,
+    repeat: bool = False,
+) -> None:
+    """Log a warning once for its code and subject, unless it is accepted.
+
+    Args:
+        warning: The warning. A fault matrix merges equal texts, so it must not contain an id.
+        saga_id: The saga to name in the log.
+        collector: The rehearsal that gets it. The default is the one that runs the current handler, if any.
+        log: Writes the line in place of the kind's logger.
+        repeat: Log it even if the process has done so before, because someone may have to correct this saga by hand.
+    """
+    if is_accepted(warning):
+        return
+
+    logger = warning.kind.logger
+    collector = collector or current_collector.get()
+    if collector is not None:
+        collected = collector.mistakes if warning.is_mistake else collector.notices
+        if warning in collected:
+            return
+        collected.append(warning)
+        if warning.is_mistake:
+            logger = "amends.testing"
+    elif next(_occurrences(warning.code, warning.subject)) and not repeat:
+        return
+
+    line = f"{warning} (saga {saga_id})" if saga_id and collector is None else str(warning)
+    (log or logging.getLogger(logger).warning)(line)
+
+
+@lru_cache(maxsize=REMEMBERED_WARNINGS)
+def _occurrences(_code: str, _subject: str) -> Iterator[int]:
+    """Count from zero. This needs no lock, which a warning from a `__del__` method could find taken."""
+    return count()
+
+
+def accept_warnings(*codes: str) -> None:
+    """Stop this process from reporting these [warnings](../warnings.md).
+
+    Call it at module level, above the code that it is about. It then holds wherever that module is imported: in a
+    worker, in embedded mode, in `amends check`, in a rehearsal and in the fault matrix. It changes no definition's
+    version. The variable `AMENDS_ACCEPT_WARNINGS` takes the same values, separated by commas.
+
+        accept_warnings("http-202", "withdrawn-call:remind")
+
+    Args:
+        codes: Each is a code, or a code, a colon and the name of one step or saga. An unknown code is logged with a
+            suggestion, and otherwise ignored.
+    """
+    _accepted.update(_parsed(",".join(codes)))
+    _warn_of_unknown_codes(",".join(codes))
+
+
+def is_accepted(warning: WarningText) -> bool:
+    """Whether a team has accepted this code everywhere, or at a name that is part of the warning's subject."""
+    from_environment = os.environ.get(ACCEPT_VARIABLE, "")
+    if warning.kind is not UNKNOWN_WARNING_CODE:
+        _warn_of_unknown_codes(from_environment)
+
+    names = [name for code, name in (*_accepted, *_parsed(from_environment)) if code == warning.code]
+    return any(not name or _dotted(name) in _dotted(warning.subject) for name in names)
+
+
+def _parsed(codes: str) -> list[tuple[str, str]]:
+    parts = (entry.partition(":") for entry in codes.split(",") if entry.strip())
+    return [(code.strip(), name.strip()) for code, _, name in parts]
+
+
+def _warn_of_unknown_codes(codes: str) -> None:
+    for code, _ in _parsed(codes):
+        if code not in KINDS:
+            closest = get_close_matches(code, KINDS, n=1)
+            advice = f"Did you mean {closest[0]!r}?" if closest else "See docs/reference/warnings.md"
+            emit(UNKNOWN_WARNING_CODE(code, advice=advice))
+
+
+def _dotted(name: str) -> str:
+    """Put dots around each part of a name, so that `pay` matches `shop.Till/pay` but not `repay`."""
+    return f".{name.replace('/', '.')}."

@@ -1,0 +1,12 @@
+"""Accepted codes."""
+
+from amends._shared.catalogue.kinds import Level, WarningKind
+
+UNKNOWN_WARNING_CODE = WarningKind(
+    "unknown-warning-code",
+    Level.NOTICE,
+    "amends",
+    "no warning has the code {subject!r}, so accepting it has no effect. {advice}",
+    "`accept_warnings` or `AMENDS_ACCEPT_WARNINGS` names a code that this release does not have. Correct its spelling."
+    " The process goes on, so that an older release can share a setting with a newer one.",
+)

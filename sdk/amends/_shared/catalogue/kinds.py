@@ -1,0 +1,65 @@
+"""The types of a catalogue entry, and of one warning."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Level(StrEnum):
+    """Whether a warning can fail a test suite. A new warning that a correct program can get must be a notice."""
+
+    MISTAKE = "mistake"
+    """It counts in `Rehearsal.warnings` and for `amends check --strict`."""
+    NOTICE = "notice"
+    """It is logged and shown in summaries, and fails nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class WarningKind:
+    """An entry of the catalogue.
+
+    Attributes:
+        code: The name by which a team accepts it. A released code never changes.
+        level: Whether it can fail a test suite.
+        logger: The name of its logger.
+        text: A `str.format` template that says where, what can go wrong, and the cure.
+        explanation: The Markdown of its entry in `docs/reference/warnings.md`.
+    """
+
+    code: str
+    level: Level
+    logger: str
+    text: str
+    explanation: str
+
+    def __call__(self, subject: str, /, **details: object) -> WarningText:
+        """Return the warning about `subject`. The template gets the subject and the details."""
+        # The code comes last, because a `warnings` filter matches the start of a message.
+        warning = WarningText(f"{self.text.format(subject=subject, **details)} [{self.code}]")
+        warning.kind = self
+        warning.subject = subject
+        return warning
+
+
+class WarningText(str):
+    """The text of a warning, as `Rehearsal.warnings` holds it.
+
+    Attributes:
+        subject: What the warning is about, such as `buy.charge` for the step `charge` of the saga `buy`.
+    """
+
+    __slots__ = ("kind", "subject")
+
+    kind: WarningKind
+    subject: str
+
+    @property
+    def code(self) -> str:
+        """The warning's name in the reference, such as `withdrawn-call`."""
+        return self.kind.code
+
+    @property
+    def is_mistake(self) -> bool:
+        """Whether it counts in `Rehearsal.warnings` and for `amends check --strict`. Otherwise it is a notice."""
+        return self.kind.level is Level.MISTAKE

@@ -1,0 +1,87 @@
+"""How a warning of the catalogue is emitted and accepted."""
+
+import pickle
+
+import pytest
+
+from amends._shared.catalogue import emitting
+from amends._shared.catalogue.emitting import Collector, emit
+from amends._shared.catalogue.kinds import Level, WarningKind
+
+pytestmark = pytest.mark.unit
+
+MISTAKE = WarningKind("flask-context", Level.MISTAKE, "amends.participant", "{subject} is wrong", "")
+NOTICE = WarningKind("attempts-exceed-budget", Level.NOTICE, "amends.definition", "{subject} may be wrong", "")
+
+
+def test_warning_is_a_string_with_a_code_and_a_subject():
+    warning = pickle.loads(pickle.dumps(MISTAKE("buy.{100%s}")))  # noqa: S301 - the test's own bytes
+
+    assert warning == "buy.{100%s} is wrong [flask-context]"
+    assert warning.code == "flask-context"
+    assert warning.subject == "buy.{100%s}"
+
+
+def test_process_logs_each_code_and_subject_once(caplog):
+    emit(MISTAKE("hold"), saga_id="first")
+    emit(MISTAKE("hold"), saga_id="second")
+    emit(MISTAKE("pay"))
+    emit(NOTICE("pay"))
+
+    assert [(record.name, record.message) for record in caplog.records] == [
+        ("amends.participant", "hold is wrong [flask-context] (saga first)"),
+        ("amends.participant", "pay is wrong [flask-context]"),
+        ("amends.definition", "pay may be wrong [attempts-exceed-budget]"),
+    ]
+
+
+def test_memory_of_logged_warnings_is_bounded():
+    for number in range(emitting.REMEMBERED_WARNINGS + 1):
+        emit(NOTICE(f"step{number}"), log=len)
+
+    assert emitting._occurrences.cache_info().currsize == emitting.REMEMBERED_WARNINGS
+
+
+def test_each_rehearsal_gets_a_warning_that_the_process_has_logged():
+    emit(MISTAKE("hold"))
+
+    for collector in (Collector(), Collector()):
+        emit(MISTAKE("hold"), collector=collector)
+        emit(MISTAKE("hold"), collector=collector)
+        emit(NOTICE("hold"), collector=collector)
+
+        assert collector.mistakes == [MISTAKE("hold")]
+        assert collector.notices == [NOTICE("hold")]
+
+
+@pytest.mark.parametrize("by_variable", [False, True])
+@pytest.mark.parametrize(
+    ("accepted", "is_logged"),
+    [
+        ("flask-context", False),
+        ("flask-context:buy", False),
+        ("flask-context:pay", False),
+        ("attempts-exceed-budget, flask-context: buy.pay", False),
+        ("flask-context:sell.pay", True),
+        ("flask-context:pa", True),
+        ("attempts-exceed-budget", True),
+    ],
+)
+def test_code_is_accepted_everywhere_or_at_a_name(accepted, is_logged, by_variable, accept_warnings, monkeypatch):
+    if by_variable:
+        monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", accepted)
+    else:
+        accept_warnings(accepted)
+    lines = []
+
+    emit(MISTAKE("buy.pay"), log=lines.append)
+
+    assert bool(lines) == is_logged
+
+
+@pytest.mark.provokes("unknown-warning-code")
+def test_unknown_code_gets_a_suggestion_and_raises_nothing(accept_warnings, caplog):
+    accept_warnings("flask_contxt:pay")
+
+    assert "no warning has the code 'flask_contxt'" in caplog.text
+    assert "Did you mean 'flask-context'?" in caplog.text
