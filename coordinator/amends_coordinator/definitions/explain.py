@@ -259,7 +259,9 @@ def _key(step: pb.Step, planned: StepPlan) -> str:
     """Describe what the participant does with a repeated idempotency key."""
     window_us = planned.action.idempotency_window_us
     guarantee = planned.guarantee
-    text = "a retry may apply the effect twice" if guarantee is Guarantee.NONE else "once per key"
+    text = "once per key"
+    if guarantee is Guarantee.NONE:
+        text = "no deduplication" if planned.at_most_once else "a retry may apply the effect twice"
     if window_us:
         text += f", remembered for {readable(window_us)}"
     if planned.compensation is not None:

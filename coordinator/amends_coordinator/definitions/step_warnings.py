@@ -12,7 +12,7 @@ from amends._shared.step_forms import Form, form_of
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import CHILD_PREFIX
-from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
+from amends_coordinator.core.model.states import OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.sources import mentioned_fields
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -76,10 +76,10 @@ def _is_plain_python_pivot(step: StepPlan, schema: Schema) -> bool:
 
 def _weak_guarantees(step: pb.Step, planned: StepPlan) -> Iterator[tuple[str, str]]:
     action = method_name(step.action)
-    calls = (step.action, step.compensation, step.lookup)
-    if planned.guarantee is Guarantee.NONE and planned.kind is not StepKind.READ_ONLY:
-        unguarded = (call for call in calls if call.guarantee == annotations_pb2.GUARANTEE_NONE)
-        weak = next(unguarded, step.compensation)
+    # `at_most_once` ends only the retries of the action, and a lookup has no effect to repeat.
+    retried = [step.compensation] if step.at_most_once else [step.action, step.compensation]
+    weak = next((call for call in retried if call.guarantee == annotations_pb2.GUARANTEE_NONE), None)
+    if weak is not None and planned.kind is not StepKind.READ_ONLY:
         yield (
             "guarantee",
             (
@@ -212,17 +212,23 @@ def _inherited_fields(step: pb.Step, written: pb.Step, schema: Schema) -> Iterat
 
 
 def _is_restated(field: str, written: pb.Step, step: pb.Step, schema: Schema) -> bool:
-    """Whether a compensation spells out a field that it would inherit anyway.
+    """Whether a compensation repeats a value of the action's request, which it would inherit anyway.
 
-    The author of `Put(key=key, value=old)` does not rely on inheritance, but the author of `Adjust(delta=-5)` does.
+    The author of `Put(key=key, value=old)` does not rely on inheritance. The authors of `Adjust(delta=-5)`,
+    `Release(token=hold.response.token)` and `Release(token=saga.key)` do.
     """
-    action = schema.signature(step.action)
-    if field not in action.input_type.fields_by_name:
-        return field in action.output_type.fields_by_name
+    request_type = schema.signature(step.action).input_type
+    if field not in request_type.fields_by_name:
+        return False
+
     value = _value_of(field, written.compensation.request, schema.signature(step.compensation).input_type)
-    if isinstance(value, pb.Binding) and step.name in (value.step_request.step, value.step_response.step):
-        return True
-    return value == _value_of(field, written.action.request, action.input_type)
+    if isinstance(value, pb.Binding):
+        if value.saga in _KEY_FIELDS:
+            return False  # The same binding gives each call another key.
+        _, source_step, path = source_of(value) or ("", "", "")
+        if source_step == step.name:
+            return path == field
+    return value == _value_of(field, written.action.request, request_type)
 
 
 def _value_of(field: str, request: pb.MessageTemplate, request_type: Descriptor) -> object:

@@ -102,6 +102,37 @@ def test_intended_inheritance_gets_no_warning():
     assert rehearsed_warnings(body) == []
 
 
+def inheritance_warnings(action, compensation):
+    saga = Saga("declared", input=Price)
+    step = saga.step("charge", action(saga))
+    step.compensated_by(compensation(saga, step))
+    warnings = checked_definition(saga.definition(), "test").warnings
+    return [warning.description for warning in warnings if "inherits" in warning.description]
+
+
+def test_compensation_that_sets_its_own_key_may_inherit_the_rest():
+    assert not inheritance_warnings(
+        lambda saga: CreateCharge(account="a", request_id=saga.key),
+        lambda saga, _: CreateCharge(request_id=saga.key),
+    )
+
+
+def test_compensation_that_reads_the_response_may_inherit_the_rest():
+    assert not inheritance_warnings(
+        lambda _: CreateCharge(account="a"),
+        lambda _, step: CreateCharge(request_id=step.response.charge_id),
+    )
+
+
+def test_compensation_that_copies_one_request_field_is_told_of_the_others():
+    (warning,) = inheritance_warnings(
+        lambda saga: CreateCharge(account="a", price=saga.input),
+        lambda _, step: CreateCharge(price=step.request.price),
+    )
+
+    assert "leaves out account" in warning
+
+
 def test_field_that_only_a_later_call_sets_is_found():
     async def body(saga):
         for request_id in ("", "r"):
