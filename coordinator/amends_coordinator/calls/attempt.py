@@ -311,15 +311,12 @@ def _size_problem(details: str, limit_bytes: int) -> str:
     if details == OVERSIZED_WHEN_DECOMPRESSED:
         return _over_limit("too many bytes after decompression", limit_bytes)
     if OVER_SEND_LIMIT.fullmatch(details):
-        return f"{details}; return less, or raise the gRPC send limit of the participant"
+        return f"{details}, which is the gRPC send limit of the participant"
     return ""
 
 
 def _over_limit(size: str, limit_bytes: int) -> str:
-    return (
-        f"the response has {size}, the limit is {limit_bytes}; "
-        "return less, such as a URL of the data, or raise AMENDS_PAYLOAD_LIMIT_BYTES"
-    )
+    return f"the response has {size}, the limit is {limit_bytes} (AMENDS_PAYLOAD_LIMIT_BYTES)"
 
 
 def _too_large(request: CallRequest, problem: str) -> AttemptResult:

@@ -13,8 +13,9 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent
 
 _EXPLANATION = "this rejection is not trusted, because an earlier attempt may have taken effect"
-_LOOK_IT_UP = (
-    "a lookup= on the step can find out, and codes=Codes(already_done=...) declares a code that means a duplicate. "
+_LOOK_IT_UP = "a lookup= on the step can find out, and "
+_DECLARE_IT = (
+    "codes=Codes(already_done=...) declares a code that means a duplicate. "
     "A handler of your own may use sealed= only if its provider repeats the first answer for each idempotency key, "
     "and never for an error about a reused key or an invalid request"
 )
@@ -32,10 +33,15 @@ def is_distrusted(plan: Plan, call: Intent) -> bool:
 
 
 def explained_error(plan: Plan, call: Intent) -> str:
-    """Return a call's last error, with an explanation if it is a distrusted rejection."""
+    """Return a call's last error, with advice if it is a distrusted rejection.
+
+    The text is for a log or a dead letter. Keep it out of a saga's failure, which an application may show to customers.
+    """
     if not is_distrusted(plan, call):
         return call.last_error
-    advice = _LOOK_IT_UP
-    if plan.by_name[call.step].guarantee is Guarantee.BARRIER:
+
+    step = plan.by_name[call.step]
+    advice = _LOOK_IT_UP + _DECLARE_IT if step.lookup is None else _DECLARE_IT
+    if step.guarantee is Guarantee.BARRIER:
         advice = f"{_MOVE_IT}; otherwise, {advice}"
     return clean_text(f"{call.last_error} ({_EXPLANATION}; {advice})")

@@ -322,7 +322,9 @@ class Draft(SagaView):
         elif intent.last_code == "DEADLINE_EXCEEDED" and not (intent.is_child or intent.by_client):
             error = clean_text(f"{error} (if the call needs longer, retry it with --timeout)")
         if reason is DeadLetterReason.OUTCOME_UNKNOWN and self._keeps_function_waiting(intent):
-            ways_out = "give it a lookup, seal its rejections, or give it a compensation and on_unknown="
+            ways_out = "seal its rejections, or give it a compensation and on_unknown="
+            if self.plan.by_name[intent.step].lookup is None:
+                ways_out = f"give it a lookup, {ways_out}"
             error = clean_text(f"{error} (the function waits for this step; to avoid that, {ways_out})")
         self.open_dead_letter(intent.step, intent.direction, reason, error, error_reason=error_reason)
 

@@ -127,7 +127,4 @@ def cut_off_note(action: Intent) -> str:
     )
     if len(charged) < 2 or not were_cut_off:
         return ""
-    return (
-        f" ({len(charged)} attempts were cut off while they ran, as by restarts of their workers; a step with"
-        " heartbeat= that reports checkpoints resumes instead)"
-    )
+    return f" ({len(charged)} attempts were cut off while they ran, as by restarts of their workers)"

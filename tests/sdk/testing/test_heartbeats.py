@@ -255,7 +255,7 @@ async def test_restarts_that_use_up_a_plain_step_are_named_in_the_failure():
         result = await handle.wait()
 
     assert "3 attempts were cut off while they ran, as by restarts of their workers" in result.failure.message
-    assert "heartbeat=" in result.failure.message
+    assert "heartbeat=" not in result.failure.message, "an application may show the failure to a customer"
 
 
 @on_virtual_time

@@ -179,10 +179,10 @@ def test_sealed_decline_counts_after_an_unknown_outcome(checkout, mock, fault):
     assert len(mock.keys) == 2
 
 
-def test_failure_explains_an_unsealed_decline(checkout, mock):
+def test_failure_of_an_unsealed_decline_has_no_advice(checkout, mock):
     saga = checkout([503], card="declined", edits=UNSEALED)
     assert saga.failure.reason == "OUTCOME_UNKNOWN"
-    assert saga.failure.message == DISTRUST
+    assert saga.failure.message == "Your card was declined."
     assert saga.state == Saga.STATE_COMPENSATION_FAILED
     assert len(mock.keys) == 11
 

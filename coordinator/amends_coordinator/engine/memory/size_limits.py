@@ -164,7 +164,7 @@ class SizeLimits:
             )
         else:
             return ""
-        return f"the saga's payloads would total {excess} (AMENDS_SAGA_LIMIT_BYTES); pass large data by reference"
+        return f"the saga's payloads would total {excess} (AMENDS_SAGA_LIMIT_BYTES)"
 
 
 def _later_literal_bytes(step: AddedStep) -> int:
