@@ -68,10 +68,10 @@ async def signal_saga(
 
     # Released webhook handlers send a payload by name or by step, and rely on its redelivery being dropped quietly.
     if response.assumed_repeat and (isinstance(step, Signal) or message is None):
-        transport.notices.warn_of_mistake(
-            saga_id,
-            f"already has an equal signal {request.step!r}, and dropped this one as a repeat."
-            " If that signal can happen more than once, pass event_id= every time, including the first",
+        # A redelivery looks the same as a second event, so this does not count as a mistake.
+        transport.notices.warn(
+            f"saga {saga_id!r} already has an equal signal {request.step!r}, and dropped this one as a repeat."
+            " If that signal can happen more than once, pass event_id= every time, including the first"
         )
     return response.saga
 

@@ -207,7 +207,7 @@ async def test_step_warns_of_a_nested_field_unless_it_is_declared_as_removed(sho
 
 
 @on_virtual_time
-async def test_rehearsal_lists_a_signal_that_is_dropped_as_a_repeat(shop):
+async def test_redelivered_signal_is_logged_but_is_no_mistake(shop, caplog):
     pause = Signal("pause")
     resume = Signal("resume")
 
@@ -217,11 +217,11 @@ async def test_rehearsal_lists_a_signal_that_is_dropped_as_a_repeat(shop):
             await saga.receive(pause, resume)
 
     async with shop.started(subscribe) as handle:
-        for signal in (pause, resume, pause):
+        for signal in (pause, pause, resume):
             await handle.signal(signal)
 
-    (warning,) = shop.rehearsal.warnings
-    assert warning.startswith("a saga already has an equal signal 'pause'")
+    assert not shop.rehearsal.warnings
+    assert "already has an equal signal 'pause'" in caplog.text
 
 
 @pytest.mark.provokes("flask-context")
