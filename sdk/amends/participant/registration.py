@@ -391,7 +391,9 @@ class Registration:
             return ""
 
         text = error.details() or ""
-        cause = tls_cause(text, secure=self._secure) if "failed to connect" in text else ""
+        # A coordinator that is killed closes a new connection just as one that requires TLS does.
+        accepts_plaintext = self.accepted.is_set() and not self._secure
+        cause = tls_cause(text, secure=self._secure) if "failed to connect" in text and not accepts_plaintext else ""
         advice = DEPLOYED_ADVICE if self._channel.spare_count else ADVICE
         return f"{cause}; " if cause else advice.get(error.code(), "")
 

@@ -132,6 +132,29 @@ async def test_lost_connection_triggers_early_renewal(caplog: pytest.LogCaptureF
     assert len([record for record in caplog.records if "announced" in record.getMessage()]) <= 3
 
 
+@pytest.mark.parametrize("was_announced", [False, True])
+async def test_closed_connection_suggests_tls_only_before_plaintext_has_worked(
+    caplog: pytest.LogCaptureFixture, was_announced: bool
+) -> None:
+    """A killed coordinator, or a proxy in front of it, closes a connection that it has accepted."""
+    port = free_port()
+
+    async with AsyncExitStack() as stack:
+        server = inventory(port)
+        if was_announced:
+            async with serving_registry(Registry(), port=port):
+                await stack.enter_async_context(server)
+                await server.announced()
+
+        closing = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", port)
+        await stack.enter_async_context(closing)
+        if not was_announced:
+            await stack.enter_async_context(server)
+        await eventually(lambda: "is not announced" in caplog.text, what="the failure is logged")
+
+    assert ("it has stopped, or it requires TLS" in caplog.text) != was_announced
+
+
 async def test_failed_registration_is_retried() -> None:
     """L2."""
     registry = Registry()

@@ -33,5 +33,5 @@ def tls_cause(text: str, *, secure: bool) -> str:
     if not _CLOSED.search(text):
         return ""
     if secure:
-        return "the server closed the TLS connection, as it does if the client certificate is missing or not trusted"
-    return "the server closed the plaintext connection, as it does if it requires TLS"
+        return "the server closed the TLS connection: it has stopped, or it requires a valid client certificate"
+    return "the server closed the plaintext connection: it has stopped, or it requires TLS"
