@@ -230,6 +230,25 @@ async def test_async_handler_that_awaits_after_it_blocks_is_named_at_its_retry(u
     assert "blocked the event loop" in caplog.text
 
 
+async def test_async_handler_that_is_always_late_is_named_once(url, caplog):
+    service = amends.Service("mistakes.Starved")
+    attempts = []
+
+    @service.step
+    async def stall(order: Order) -> None:
+        attempts.append(amends.current_step().attempt)
+        threading.Event().wait(0.4)
+
+    saga = Saga("stall", input=Order)
+    saga.pivot("stall", stall(saga.input), timeout=timedelta(seconds=0.25))
+    async with amends.embedded(url, services=[service]) as client:
+        while len(attempts) < 2:
+            await client.run(saga, Order())
+
+    assert caplog.text.count("Starved/Stall came") == 1
+    assert "too little CPU time" in caplog.text
+
+
 async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
     service = amends.Service("mistakes.Blocking")
     attempts = []

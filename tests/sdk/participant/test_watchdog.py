@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -135,6 +136,30 @@ async def test_cancelled_handler_and_call_without_deadline_are_not_named(caplog,
         await whole_check()
         may_return.set()
         await unlimited
+
+    assert not warnings(caplog)
+
+
+async def test_handler_is_not_blamed_for_a_pause_of_its_process(caplog, monkeypatch):
+    has_woken = threading.Event()
+    has_returned = threading.Event()
+    clock = SimpleNamespace(now_s=0.0)
+
+    def sleep(_seconds):
+        """The first sleep outlasts the call's deadline. The second begins after any check, and awaits the reply."""
+        if clock.now_s:
+            has_woken.set()
+            has_returned.wait(BOUND_S)
+        clock.now_s = 2 * BOUND_S
+
+    async def reserve(request, context):
+        await eventually(has_woken.is_set, what="the process runs again")
+        return ReserveResponse()
+
+    monkeypatch.setattr(watchdog, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.now_s))
+    async with serving(reserve) as channel:
+        await InventoryServiceStub(channel).Reserve(ReserveRequest(), metadata=as_step("paused"), timeout=BOUND_S)
+    has_returned.set()
 
     assert not warnings(caplog)
 

@@ -95,6 +95,8 @@ LATE_S = 0.1
 """The event loop may notice a deadline this late without a warning."""
 _ENDED_LATE: set[str] = set()
 """The methods whose calls get a timer, which tells a blocked loop from a slow end. It is too costly for every call."""
+_REPORTED_LATE: set[str] = set()
+"""The methods that have had the warning. Every call of a process that gets too little CPU time ends late."""
 _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
 _MISTAKEN_FOR_REJECTIONS = ("ABORTED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")
 """Existing services refuse requests with these codes, but the coordinator retries them."""
@@ -487,9 +489,13 @@ def _report_late_end(call: Call, step: StepContext | None, late_s: float, *, had
     task = asyncio.current_task()
     if not had_timer and task is not None and task.cancelling():
         return
+    if call.method.name in _REPORTED_LATE:
+        return
+
+    _REPORTED_LATE.add(call.method.name)
     log.warning(
-        "the timeout of the async handler of %s came %.1f s late%s, so it or other code may have blocked the event "
-        "loop: put blocking calls in a sync handler (`def`), which runs in a thread",
+        "the timeout of the async handler of %s came %.1f s late%s. Either the process gets too little CPU time, or "
+        "some code has blocked the event loop: put blocking calls in a sync handler (`def`). This is logged once",
         call.method.name,
         late_s,
         _log_suffix(step),

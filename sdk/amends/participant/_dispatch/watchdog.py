@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S = 1.0
 GRACE_S = 1.0
 """How long a cancelled handler may take to clean up."""
+PAUSE_S = 1.0
+"""A check that starts this late is skipped: the whole process has stood still, so its handlers could not end."""
 
 
 class Watchdog:
@@ -45,8 +47,11 @@ class Watchdog:
 
     def _watch(self) -> None:
         while True:
+            due_s = time.monotonic() + CHECK_INTERVAL_S
             time.sleep(CHECK_INTERVAL_S)
-            self._check()
+            if time.monotonic() < due_s + PAUSE_S:
+                self._check()
+
             self._has_thread.release()  # first, so that a call which begins now is seen here or starts a thread
             if not (self._calls and self._has_thread.acquire(blocking=False)):
                 return

@@ -18,6 +18,11 @@ pytestmark = [pytest.mark.conformance, pytest.mark.slow]
 ADVICE = "blocked the event loop"
 
 
+@pytest.fixture(autouse=True)
+def no_method_was_reported_late(monkeypatch):
+    monkeypatch.setattr("amends.participant._dispatch.step_calls._REPORTED_LATE", set())
+
+
 @pytest.mark.parametrize("kind", ["step", "pivot"])
 async def test_failure_names_the_exception_of_an_action_that_never_committed(database, kind, tmp_path):
     service, sell = declared_service(database, lambda session: sell_ticket(session, None))
