@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 
 from amends._shared.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
+from amends._shared.polls import is_polling
 from amends._shared.repair import INFORMATIONAL, cause_name, repair_advice
 from amends._shared.tracing import untraced
 from amends.errors import AmendsError, CoordinatorUnavailableError
@@ -240,7 +241,7 @@ def blocked_message(saga: Saga) -> str:
         return f"saga {saga.saga_id!r} is blocked; {cause}"
     for intent in saga.intents:
         is_effect = saga.client_driven and not intent.method
-        if intent.state == Intent.STATE_PENDING and intent.last_error and not is_effect:
+        if intent.state == Intent.STATE_PENDING and intent.last_error and not (is_effect or is_polling(intent)):
             error = f"{cut(intent.last_error, LONGEST_ERROR)} (attempt {intent.attempt_count})"
             call = f"step {intent.step!r}"
             if intent.direction == DIRECTION_COMPENSATION:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from amends._operator.diagnosis import attempt_text
 from amends._shared.formats import duration, enum_word
 from amends._shared.long_steps import STOPPED
+from amends._shared.polls import is_poll
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
 from amends._shared.saga_functions import FUNCTION_SILENT, LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
 from amends.v1.saga_pb2 import (
@@ -52,17 +53,6 @@ def is_launch(call: Intent | DeadLetter) -> bool:
 def run_error(attempt: Attempt) -> str:
     """Return why a launch's run failed, or "". No other successful attempt has an error reason."""
     return attempt.error_reason if attempt.outcome == OUTCOME_SUCCEEDED else ""
-
-
-def is_poll(attempt: Attempt) -> bool:
-    """Whether the handler raised `TryLater(..., polling=True)`."""
-    return attempt.error_reason == "POLLING"
-
-
-def is_polling(intent: Intent) -> bool:
-    """Whether a call only waits for a result. Its `last_error` is then the handler's note about that wait."""
-    ended = [attempt for attempt in intent.attempts if attempt.HasField("end_time")]
-    return intent.state == Intent.STATE_PENDING and bool(ended) and is_poll(ended[-1])
 
 
 def attempt_has_failed(attempt: Attempt) -> bool:

@@ -26,7 +26,6 @@ from amends._operator.history import Milestone, history
 from amends._operator.labels import (
     awaits_child,
     intent_state,
-    is_polling,
     is_reply,
     letter_cause,
     role_of,
@@ -35,6 +34,7 @@ from amends._operator.labels import (
 )
 from amends._shared.formats import some_of
 from amends._shared.inputs import clean
+from amends._shared.polls import is_polling
 from amends._shared.saga_functions import is_queued_step, signal_of
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 

@@ -94,6 +94,17 @@ async def test_outage_warns_once(observed: pytest.LogCaptureFixture) -> None:
     assert [record.message for record in observed.records] == ["starting saga 's'; trying again"] * 2
 
 
+def test_poll_blocks_only_once_an_attempt_fails() -> None:
+    polling = saga("not yet")
+    attempts = polling.intents[0].attempts
+
+    attempts.add(error_reason="POLLING", end_time={"seconds": 1})
+    assert not blocked_message(polling)
+
+    attempts.add(status_code="UNAVAILABLE", end_time={"seconds": 2})
+    assert "is retrying step 'hold'" in blocked_message(polling)
+
+
 def test_only_a_pending_intent_with_an_error_blocks() -> None:
     assert not blocked_message(saga())
     assert not blocked_message(saga("no", saga_pb2.Intent.STATE_REJECTED))

@@ -26,7 +26,6 @@ from amends._operator.labels import (
     ignored_label,
     intent_state,
     is_launch,
-    is_polling,
     is_reply,
     letter_advice,
     letter_cause,
@@ -58,6 +57,7 @@ from amends._shared.formats import (
     some_of,
     trace_id_of,
 )
+from amends._shared.polls import is_polling
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.v1.operator_service_pb2 import AuditEntry
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Resolution, Saga, SagaLock
