@@ -24,11 +24,12 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.transport import Transport
+from amends._definition.payloads.class_json import mark_nulls, proto_json
+from amends._definition.payloads.json_checks import fill_message
 from amends._definition.payloads.public_json import natural_json
-from amends._operator.class_json import mark_nulls, proto_json
 from amends._operator.errors import CommandError
 from amends._operator.functions import Details
-from amends._operator.json_input import fill_message, load_json, parse_json
+from amends._operator.json_input import load_json, parse_json
 from amends._operator.labels import is_launch, is_reply
 from amends._operator.python_text import field_texts, is_python, one_line, python_text
 from amends._shared.inputs import clean, expand_home

@@ -1,4 +1,4 @@
-"""Writes a payload as the JSON that people read, which needs no descriptors. `_operator.class_json` reads it back."""
+"""Writes a payload as the JSON that people read, which needs no descriptors. `class_json` reads it back."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ import json
 from typing import TYPE_CHECKING
 from typing import Any as Json
 
+from amends._definition.payloads.json_checks import InvalidFieldError, WrittenFloat, check_json, check_value
 from amends._definition.payloads.public_json import inner_messages
-from amends._operator.json_input import InvalidFieldError, WrittenFloat, check_json, check_value
 from amends._shared.payloads.json import escaped
 from amends._shared.payloads.marks import add_marks
 from amends._shared.payloads.reading import has_value
