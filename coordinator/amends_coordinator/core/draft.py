@@ -64,7 +64,7 @@ INFORMATIONAL = frozenset({DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIM
 _NOT_RUNNING = frozenset({IntentState.QUEUED, IntentState.DROPPED})
 """The states of an early signal, and of a wait that its function has cancelled."""
 
-_RESUMABLE = frozenset({PENDING, IntentState.PARKED})
+_KEEP_PROGRESS = frozenset({PENDING, IntentState.WAITING, IntentState.PARKED})
 """The states in which a long step keeps its checkpoint. An operator's retry resumes from it too."""
 
 _ATTEMPTS_KEPT = FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT
@@ -193,7 +193,7 @@ class Draft(SagaView):
         changes["state"] = move_intent(intent.state, move)
         changes["next_attempt_time"] = None
         changes["waits_for"] = ""
-        if intent.progress is not None and changes["state"] not in _RESUMABLE:
+        if intent.progress is not None and changes["state"] not in _KEEP_PROGRESS:
             changes["progress"] = None
         return self.put(intent, **changes)
 

@@ -183,7 +183,7 @@ class AccessControl:
             saga_id = checks.saga_id("saga_id", requested_id)
             checks.raise_if_any()
             if (name := self._sagas.loaded_definition_name(saga_id)) is None:
-                if (stored := await self._ledger.load_outline(saga_id)) is None:
+                if (stored := await self._ledger.load_open_calls(saga_id)) is None:
                     raise SagaNotFoundError(saga_id)  # the handler must not run: another caller may create the saga
                 name = stored.saga.plan.name
                 if stored.saga.state.ended:  # Retention may delete it at any moment.

@@ -43,6 +43,8 @@ from amends._shared.tracing import untraced
 from amends.errors import CoordinatorError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import (
+    SAGA_VIEW_BASIC,
+    SAGA_VIEW_UNSPECIFIED,
     ExecuteStepRequest,
     GetSagaRequest,
     ListSagasRequest,
@@ -289,11 +291,14 @@ class Transport:
                 return
             cast("Any", request).page_token = page.next_page_token
 
-    async def get(self, saga_id: str, *, deadline_s: float = math.inf) -> Saga:
-        """Fetch a saga with its intents and dead letters."""
-        request = GetSagaRequest(saga_id=saga_id, allow_outline=self.takes_outlines)
+    async def get(self, saga_id: str, *, deadline_s: float = math.inf, is_basic: bool = False) -> Saga:
+        """Fetch a saga with its intents and dead letters, or its basic view."""
+        view = SAGA_VIEW_BASIC if is_basic else SAGA_VIEW_UNSPECIFIED
+        request = GetSagaRequest(saga_id=saga_id, allow_outline=self.takes_outlines or is_basic, view=view)
         doing = f"getting saga {saga_id!r}"
         response = await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)
+        if is_basic:  # An older node ignores the view, and may omit payloads. Nobody reads them.
+            return response.saga
         return await self.whole(response.saga, doing=doing, deadline_s=deadline_s)
 
     async def _outline(self, saga_id: str) -> Saga:

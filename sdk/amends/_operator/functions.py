@@ -40,7 +40,7 @@ def late_abort(saga: Saga, audit: Sequence[AuditEntry]) -> str:
 def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
     """Yield a title and a text for each fact about a function that its list of calls would hide."""
     if saga.status:
-        yield "status", saga.status
+        yield "status", f"{saga.status} {saga.status_json}" if saga.status_json else saga.status
     if saga.function_error:
         yield "failing", saga.function_error
     if withdrawn := [intent.step for intent in saga.intents if intent.last_error == WITHDRAWN]:

@@ -169,7 +169,7 @@ class SagaServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetSaga(self, request, context):
-        """Returns a saga with its intents and dead letters.
+        """Returns a saga with its intents and dead letters, or a summary of it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -31,7 +31,7 @@ class SagaServiceStub:
     or input fails with ALREADY_EXISTS.
     """
     GetSaga: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.GetSagaRequest, _saga_service_pb2.GetSagaResponse]
-    """Returns a saga with its intents and dead letters."""
+    """Returns a saga with its intents and dead letters, or a summary of it."""
     GetSagaPayload: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.GetSagaPayloadRequest, _saga_service_pb2.GetSagaPayloadResponse]
     """Returns one payload of a saga, such as one that another response replaced with `OmittedPayload`."""
     ListSagas: _aio.UnaryUnaryMultiCallable[_saga_service_pb2.ListSagasRequest, _saga_service_pb2.ListSagasResponse]
@@ -143,7 +143,7 @@ class SagaServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _saga_service_pb2.GetSagaRequest,
         context: _aio.ServicerContext[_saga_service_pb2.GetSagaRequest, _abc.Awaitable[_saga_service_pb2.GetSagaResponse]],
     ) -> _abc.Awaitable[_saga_service_pb2.GetSagaResponse]:
-        """Returns a saga with its intents and dead letters."""
+        """Returns a saga with its intents and dead letters, or a summary of it."""
 
     @_abc_1.abstractmethod
     def GetSagaPayload(

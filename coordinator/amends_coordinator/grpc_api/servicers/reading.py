@@ -24,6 +24,7 @@ from amends_coordinator.grpc_api.child_locks import waiting_descendant
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 from amends_coordinator.grpc_api.given_up import given_up_ids
 from amends_coordinator.grpc_api.mapping import (
+    basic_view,
     explain_wait,
     lean_intent_message,
     shown_payload,
@@ -86,7 +87,16 @@ class SagaReader:
         self._watched: LRUCache[tuple[object, ...], bytes] = LRUCache(WATCH_MESSAGES_BYTES, getsizeof=len)
 
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
-        saga_id = _saga_id(request.saga_id)
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        if request.view not in pb.SagaView.values():
+            checks.fault("view", f"{request.view} is not a supported value")
+        checks.raise_if_any()
+
+        if request.view == pb.SAGA_VIEW_BASIC:
+            stored = _require_saga(saga_id, await self._ledger.load_open_calls(saga_id))
+            return pb.GetSagaResponse(saga=basic_view(stored)).SerializeToString()
+
         stored = _require_saga(saga_id, await self._ledger.load_outline(saga_id))
         queued = self._queue.reserve(stored, _whole_bytes(stored))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
@@ -337,13 +347,6 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
 def _step_bytes(stored: StoredSaga, step: StepName | None) -> int:
     action = None if step is None else stored.saga.result_of(step)
     return 0 if action is None else stored.omitted_intents.get(action.key, len(action.response or b""))
-
-
-def _saga_id(text: str) -> SagaId:
-    checks = Checks()
-    saga_id = checks.saga_id("saga_id", text)
-    checks.raise_if_any()
-    return saga_id
 
 
 def _step_of(payload_name: str) -> StepName:

@@ -178,6 +178,9 @@ class MemoryLedger(MemoryClusterStore, MemoryOperatorStore):
     ) -> StoredSaga | None:
         return await self.load(saga_id)
 
+    async def load_open_calls(self, saga_id: SagaId) -> StoredSaga | None:
+        return await self.load(saga_id)
+
     async def load_failures(self, ids: Sequence[SagaId]) -> Sequence[Saga]:
         await self._reading()
         sagas: list[Saga] = []

@@ -11,6 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from msgspec.structs import replace
+
+from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA
 
@@ -87,8 +91,19 @@ class WatchedLedger(MemoryLedger):
     async def append(self, write: Write) -> int:
         if self._only_records_report(write):  # A long step makes hundreds of these, and nothing acts on one.
             return await super().append(write)
-        watched = LedgerWrite(saga=write.saga, intents=write.intents)
+        watched = LedgerWrite(saga=write.saga, intents=self._changed_calls(write))
         return await self._around(watched, lambda: super(WatchedLedger, self).append(write))
+
+    def _changed_calls(self, write: Write) -> tuple[Intent, ...]:
+        """Leave out a launch that only takes a typed status. A status must not change a timeline or a fault's point."""
+        record = self.store.records.get(write.saga.id)
+        old = record.stored.saga.intent(LAUNCH, ACTION) if record else None
+        new = write.saga.intent(LAUNCH, ACTION)
+        if old is None or new is None or old.progress == new.progress:
+            return write.intents
+
+        is_unchanged = replace(old, progress=new.progress, updated_time=new.updated_time) == new
+        return tuple(call for call in write.intents if not (is_unchanged and call.key == new.key))
 
     def _only_records_report(self, write: Write) -> bool:
         """Between its first report and its end, only a report changes an attempt."""
@@ -99,7 +114,7 @@ class WatchedLedger(MemoryLedger):
                 return False
 
     async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
-        watched = LedgerWrite(saga=write.saga, intents=write.intents, verb=audit.verb if audit else "")
+        watched = LedgerWrite(saga=write.saga, intents=self._changed_calls(write), verb=audit.verb if audit else "")
         return await self._around(watched, lambda: super(WatchedLedger, self).append_command(write, audit))
 
     async def request_abort(

@@ -387,6 +387,11 @@ class SqlLedger:
         results = await access.pool.run(lambda connection: load(connection, saga_id, steps))
         return _readable(results, saga_id)
 
+    async def load_open_calls(self, saga_id: SagaId) -> StoredSaga | None:
+        access = self._opened()
+        results = await access.pool.run(lambda connection: reads.load_open_calls(connection, saga_id, access.plans))
+        return _readable(results, saga_id)
+
     async def load_failures(self, ids: Sequence[SagaId]) -> Sequence[Saga]:
         access = self._opened()
         results = await access.pool.run(lambda connection: reads.load_failures(connection, ids, access.plans))

@@ -378,7 +378,7 @@ intent = Table(
     _instant("updated_time", "When it was last written (UTC)."),
     _added("error_metadata", Text(), "", "The last error's metadata in a client-driven saga, as JSON."),
     _added("spent_attempts", Integer(), "0", "The attempts charged to maximum_attempts."),
-    Column("progress", Text(), comment="What a long step has last reported, as JSON; null: nothing."),
+    Column("progress", Text(), comment="A long step's last report or a typed status, as JSON; null: none."),
     comment="One row per call that may be made: written before it leaves, and what is known of it since.",
 )
 

@@ -211,6 +211,13 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         """
         ...
 
+    async def load_open_calls(self, saga_id: SagaId) -> StoredSaga | None:
+        """Return at least a saga's row and its pending, waiting and parked intents, all of one moment.
+
+        Everything else may be missing, and payloads may be empty, so never decide on the result.
+        """
+        ...
+
     async def load_failures(self, ids: Sequence[SagaId]) -> Sequence[Saga]:
         """Return at least each saga's row and the intents of the step that failed it, in one read.
 

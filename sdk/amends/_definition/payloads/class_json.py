@@ -7,9 +7,12 @@ become marks, and the others are put into the messages that hold them.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar, cast
 from typing import Any as Json
 
+from google.protobuf.json_format import ParseDict
+
+from amends._definition.payloads import from_message, message_class
 from amends._definition.payloads.json_checks import InvalidFieldError, WrittenFloat, check_json, check_value
 from amends._definition.payloads.public_json import inner_messages
 from amends._shared.payloads.json import escaped
@@ -32,12 +35,27 @@ from amends.v1.payload_marks_pb2 import PayloadMarks
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
+T = TypeVar("T")
+
 _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
     int: ("int", "float", "decimal"),
     WrittenFloat: ("float", "decimal"),
     float: ("float", "decimal"),
 }
 """The members of a union that a JSON number may select, best first."""
+
+
+def from_public_json(kind: type[T], text: str) -> T:
+    """Read what `public_json` has written, perhaps for another version of the class. Unknown fields are ignored."""
+    message = message_class(kind)()
+    descriptor = cast("Descriptor", message.DESCRIPTOR)
+    fields = proto_json(json.loads(text), descriptor)
+    if fields.__class__ is not dict:
+        check_json(fields, descriptor, "")  # The parser would take the letters of a text for unknown fields.
+
+    ParseDict(fields, message, ignore_unknown_fields=True)
+    mark_nulls(fields, message)
+    return from_message(kind, message)
 
 
 def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:

@@ -40,6 +40,8 @@ class Coordinator(Protocol):
     """The part of the history that the function need not ask for."""
     status: str | None
     """The function's status, which travels with the run's requests."""
+    status_json: str
+    """The typed status whose class `status` names, or ""."""
 
     def is_full(self) -> bool:
         """Return whether the worker could start no other run of this function."""

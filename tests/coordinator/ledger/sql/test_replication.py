@@ -200,6 +200,7 @@ CALLS = {
     "load": lambda ledger: ledger.load("new"),
     "load_outline": lambda ledger: ledger.load_outline("new"),
     "load_steps": lambda ledger: ledger.load_steps("new", ["authorize"]),
+    "load_open_calls": lambda ledger: ledger.load_open_calls("new"),
     "load_failures": lambda ledger: ledger.load_failures(["new"]),
     "write_counts": lambda ledger: ledger.write_counts(["old"]),
     "due_versions": lambda ledger: ledger.due_versions(after(1)),

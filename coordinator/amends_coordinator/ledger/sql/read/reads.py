@@ -51,6 +51,7 @@ from amends_coordinator.ports.ledger import (
 )
 from amends_coordinator.ports.ledger.cluster import RegistryChanges
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
+from amends_coordinator.ports.ledger.function_failures import OPEN_STATES
 from amends_coordinator.ports.ledger.waiting import FOR_SLOT, WaitKind
 from amends_coordinator.sizes import LISTED_LETTER_BYTES, SMALL_SAGA_BYTES
 
@@ -162,7 +163,7 @@ def load_steps(
         intents = connection.execute(_INTENTS.where(schema.intent.c.step.in_(names)), chunk).mappings().all()
         added_steps: list[RowMapping] = []
         if row["client_session"] is not None:
-            added = connection.execute(_STEPS.where(schema.saga_step.c.step.in_(names)), chunk)
+            added = connection.execute(_NAMED_STEPS, chunk | {"names": names})
             added_steps = _without_dependencies(added.mappings())
 
         children = ChildRows(intents, added_steps, ())
@@ -174,6 +175,25 @@ def load_steps(
     results = _bisect([saga_id], read)
     locks.add_queue_facts(connection, results)
     return results
+
+
+def load_open_calls(connection: Connection, saga_id: SagaId, plans: PlanCache) -> LoadResults:
+    """See `Ledger.load_open_calls`."""
+
+    def read(_: Sequence[SagaId]) -> LoadResults:
+        chunk = {"ids": [saga_id]}
+        row = connection.execute(_SAGA_OUTLINES, chunk).mappings().first()
+        if row is None:
+            return {}
+
+        intents = connection.execute(_OPEN_INTENTS, chunk).mappings().all()
+        added_steps: list[RowMapping] = []
+        if intents and row["client_session"] is not None:
+            names = [intent["step"] for intent in intents]
+            added_steps = _without_dependencies(connection.execute(_NAMED_STEPS, chunk | {"names": names}).mappings())
+        return {saga_id: _saga(connection, row, plans, (), ChildRows(intents, added_steps, ()))}
+
+    return _bisect([saga_id], read)
 
 
 def load_failures(connection: Connection, ids: Sequence[SagaId], plans: PlanCache) -> LoadResults:
@@ -581,6 +601,8 @@ _LABELS = _of_sagas(schema.saga_label, "key").with_only_columns(
 )
 _STEPS = _of_sagas(schema.saga_step, "position").with_only_columns(*outline_columns(schema.saga_step))
 _INTENTS = _of_sagas(schema.intent, "position").with_only_columns(*outline_columns(schema.intent))
+_NAMED_STEPS = _STEPS.where(schema.saga_step.c.step.in_(bindparam("names", expanding=True)))
+_OPEN_INTENTS = _INTENTS.where(schema.intent.c.state.in_([state.value for state in OPEN_STATES]))
 _FAILED_STEPS = _of_failed_step(schema.saga_step)
 _FAILED_INTENTS = _of_failed_step(schema.intent)
 _DEAD_LETTERS = _of_sagas(schema.dead_letter, "position").with_only_columns(*outline_columns(schema.dead_letter))

@@ -16,7 +16,7 @@ def upgrade() -> None:
     unreleased = text("NOT released")
     op.create_index("ix_node_unreleased", "node", ["node_id"], sqlite_where=unreleased, postgresql_where=unreleased)
 
-    comment = "What a long step has last reported, as JSON; null: nothing."
+    comment = "A long step's last report or a typed status, as JSON; null: none."
     op.add_column("intent", Column("progress", Text(), comment=comment))
 
     comment = "Its client declared that the action has no effect."
