@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 GUIDE = DOCS / "guides" / "vendor-libraries.md"
 DISTRUST = (
     "Your card was declined. (this rejection is not trusted, because an earlier attempt may have taken effect; "
-    "a lookup= on the step can find out, and codes=Codes(already_done=...) declares a code that means a duplicate. "
+    "codes=Codes(already_done=...) declares a code that means a duplicate. "
     "A handler of your own may use sealed= only if its provider repeats the first answer for each idempotency key, "
     "and never for an error about a reused key or an invalid request)"
 )
@@ -189,4 +189,4 @@ def test_failure_of_an_unsealed_decline_has_no_advice(checkout, mock):
 
 def test_dead_letter_of_a_pivot_explains_an_unsealed_decline(checkout):
     saga = checkout([503], card="declined", edits=UNSEALED | {"saga.call": "saga.pivot"})
-    assert saga.dead_letters[0].last_error == DISTRUST
+    assert saga.dead_letters[0].last_error == DISTRUST, "the step has a lookup, so it is not told to add one"
