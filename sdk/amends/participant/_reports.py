@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
@@ -46,7 +47,7 @@ class Reports:
         must_stop: The next report raises `StepStopped`.
         has_raised: A report has done so.
         task: The task of an async handler with a heartbeat.
-        has_loose_tasks: The handler has stopped, but some of its tasks may go on until their own next reports.
+        has_loose_tasks: The handler has stopped, but some of its tasks or threads may go on.
     """
 
     must_stop = False
@@ -68,6 +69,7 @@ class Reports:
         self._reported_s = self._began_s
         self._is_watched = False
         self._permit_end_s = math.inf
+        self._is_stopped_by_thread: dict[int, bool] = {}
         self._hooks = report_hooks.get() if heartbeat_s else ()
         self._call_hooks()
 
@@ -91,16 +93,23 @@ class Reports:
 
         if self.has_raised or self.must_stop or has_call_ended or now_s >= self._permit_end_s:
             self.has_raised = True
-            raise self._new_stop()
+            stop = StepStopped(f"step {self._step} must stop")
+            self._record_reporter(stop)
+            raise stop
+        self._record_reporter(None)
         self._call_hooks()
 
-    def _new_stop(self) -> StepStopped:
-        """Return a `StepStopped`, and remember it if it is raised in a task that the handler has started."""
-        stop = StepStopped(f"step {self._step} must stop")
-        with suppress(RuntimeError):  # A thread has no task.
-            if self.task not in (None, asyncio.current_task()):
-                self._subtask_stops += (stop,)
-        return stop
+    def _record_reporter(self, stop: StepStopped | None) -> None:
+        """Remember a report from a task or a thread that an async handler has started, and may not wait for."""
+        if self.task is None:
+            return
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:  # A thread has no event loop.
+            self._is_stopped_by_thread[threading.get_ident()] = stop is not None
+            return
+        if stop is not None and task is not self.task:
+            self._subtask_stops += (stop,)
 
     def _store(self, progress: object, checkpoint: object) -> None:
         """Keep both values or neither."""
@@ -158,10 +167,9 @@ class Reports:
         A handler that has swallowed `StepStopped` has done only part of its work, so its result does not count. A
         failure of its cleanup stays a failure. `open_write` names a request that may still take effect.
         """
-        if error in self._subtask_stops:
-            # `asyncio.gather` raises its first exception while its other tasks go on. A task group wraps it instead.
+        if advice := self._advice_on_loose_tasks(error):
             self.has_loose_tasks = True
-            return OutcomeUnknownError("the step has stopped, but its other tasks may go on: use asyncio.TaskGroup")
+            return OutcomeUnknownError(f"the step has stopped, but other parts of it may go on: {advice}")
         if self.has_raised and (error is None or _is_clean_stop(error)):
             if open_write is None:
                 return StepStopped(f"step {self._step} has stopped")
@@ -175,6 +183,16 @@ class Reports:
         elif isinstance(error, TryLater):
             doubt.retry_after = error.retry_after
         return doubt
+
+    def _advice_on_loose_tasks(self, error: BaseException | None) -> str | None:
+        """Return the cure, if the handler's end does not prove that all of its work has stopped."""
+        if error in self._subtask_stops:
+            # `asyncio.gather` raises its first exception while its other tasks go on. A task group wraps it instead.
+            return "use asyncio.TaskGroup for gather, and asyncio.timeout for wait_for"
+        if set(self._is_stopped_by_thread.values()) == {True, False}:
+            # One thread has stopped, and another has not heard of it. Not even a task group waits for that one.
+            return "run parallel threads in a `def` step, with ThreadPoolExecutor.map"
+        return None
 
 
 def _is_clean_stop(error: BaseException) -> bool:

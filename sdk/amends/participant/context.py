@@ -449,8 +449,10 @@ class StepContext:
         """Await one long call, such as `process.wait()`, and report meanwhile.
 
         If the step must stop, this cancels the call, waits for it to end, and raises `StepStopped`. Only `timeout=`
-        notices if the call hangs. `asyncio.to_thread` cannot be cancelled, so this only waits for it. Let that thread
-        call `report` instead.
+        notices if the call hangs.
+
+        Cancelling a call does not stop a subprocess or a thread that it awaits. End a subprocess in a `finally` block,
+        and put blocking work in a `def` step. If `work` is `asyncio.to_thread` itself, this waits for the thread.
         """
         heartbeat_s = self.state.reports.heartbeat_s if self.state.reports else 0.0
         interval_s = min(heartbeat_s / 4, REPORT_INTERVAL_S) or REPORT_INTERVAL_S

@@ -22,12 +22,23 @@ async def in_executor(work):
     await current_step().report_while(asyncio.get_running_loop().run_in_executor(None, work))
 
 
+def provisioning(restore, heartbeat_s):
+    """Return a service with one long step, and a saga that calls it."""
+    hosting = Service("long_step_threads.Hosting", barrier=False)
+    step = hosting.step(heartbeat=timedelta(seconds=heartbeat_s), compensation=False)(restore)
+
+    @hosting.saga(timeout=timedelta(hours=1))
+    async def provision(saga: RunningSaga, name: str) -> None:
+        await saga.call(step(name))
+
+    return hosting, provision
+
+
 @pytest.mark.parametrize("run", [in_report_while, in_executor])
 @pytest.mark.parametrize(
     ("heartbeat_s", "ends_in_time"), [(BOUND_S, True), (1, False)], ids=["thread ends", "thread outlasts the heartbeat"]
 )
 async def test_rollback_is_proven_only_after_the_thread_has_ended(tmp_path, run, heartbeat_s, ends_in_time):
-    hosting = Service("long_step_threads.Hosting", barrier=False)
     began = threading.Event()
     may_end = threading.Event()
 
@@ -35,14 +46,10 @@ async def test_rollback_is_proven_only_after_the_thread_has_ended(tmp_path, run,
         began.set()
         may_end.wait(2 * BOUND_S)
 
-    @hosting.step(heartbeat=timedelta(seconds=heartbeat_s), compensation=False)
     async def restore(name: str) -> None:
         await run(work)
 
-    @hosting.saga(timeout=timedelta(hours=1))
-    async def provision(saga: RunningSaga, name: str) -> None:
-        await saga.call(restore(name))
-
+    hosting, provision = provisioning(restore, heartbeat_s)
     async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db", services=[hosting], name="hosting") as client:
         handle = await client.start(provision("db"))
         assert await asyncio.to_thread(began.wait, BOUND_S)
@@ -56,3 +63,37 @@ async def test_rollback_is_proven_only_after_the_thread_has_ended(tmp_path, run,
     assert isinstance(result, Compensated)
     assert has_waited == ends_in_time
     assert result.unproven != ends_in_time
+
+
+@pytest.mark.parametrize("has_slow_thread", [False, True], ids=["one thread", "another thread is in its piece"])
+async def test_stop_of_one_thread_proves_nothing_about_another(tmp_path, has_slow_thread):
+    began = threading.Event()
+    may_end = threading.Event()
+
+    def quick_pieces():
+        while not may_end.wait(0.01):
+            current_step().report()
+
+    def slow_piece():
+        current_step().report()
+        began.set()
+        may_end.wait(2 * BOUND_S if has_slow_thread else 0)
+
+    def both_in_turn():
+        slow_piece()
+        quick_pieces()
+
+    async def restore(name: str) -> None:
+        works = [quick_pieces, slow_piece] if has_slow_thread else [both_in_turn]
+        await asyncio.gather(*map(asyncio.to_thread, works))
+
+    hosting, provision = provisioning(restore, heartbeat_s=2)
+    async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db", services=[hosting], name="hosting") as client:
+        handle = await client.start(provision("db"))
+        assert await asyncio.to_thread(began.wait, BOUND_S)
+        await handle.abort("the customer cancelled")
+        result = await handle.wait()
+        may_end.set()
+
+    assert isinstance(result, Compensated)
+    assert result.unproven == has_slow_thread

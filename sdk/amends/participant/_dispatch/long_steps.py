@@ -46,7 +46,7 @@ class LongSteps:
             self._running.pop(step.ledger_key, None)
 
         if reports.has_loose_tasks:
-            return verdict  # Without a last report, the coordinator gives them a heartbeat in which to stop.
+            return verdict  # Without a last report, the coordinator waits a heartbeat for them, and proves no stop.
         report = headers.PROGRESS, reports.latest().SerializeToString()
         if not isinstance(verdict, wire.Refusal):
             # The saga's `rejected_if` may turn a response into a rejection, which a checkpoint contradicts.
