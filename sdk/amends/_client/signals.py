@@ -60,7 +60,7 @@ async def signal_saga(
     raise_if_ignored: bool,
 ) -> saga_pb2.Saga:
     request = signal_request(saga_id, step, message, event_id, reason=reason, refuse_undecided=bool(raise_if_ignored))
-    response = await transport.call(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")
+    response = await transport.call_saga(transport.sagas.SignalSaga, request, doing=f"signalling saga {saga_id!r}")
     if response.ignored and raise_if_ignored:
         raise errors.SignalIgnoredError(
             f"step {request.step!r} of saga {saga_id!r} ignored the signal: it does not match until="

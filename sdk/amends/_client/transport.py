@@ -22,6 +22,7 @@ from amends import errors
 from amends._client.filters import require_filtered
 from amends._client.notices import Notices
 from amends._client.omitted import with_omitted_payloads
+from amends._client.outboxes import Outboxes, retry_after_start
 from amends._client.send_window import WINDOW_SIZE, SendWindow
 from amends._client.starts import DrivenAttempt, StartBatcher, allows_batching
 from amends._connection.channel import (
@@ -154,6 +155,7 @@ class Transport:
         may_batch = (batching or channel is None) and allows_batching(overrides)
         self.batcher = StartBatcher(self.channel, enabled=may_batch, identity=partial(_identity, credentials))
         self.notices = Notices(self._outline, target)
+        self.outboxes: Outboxes = []
 
         # Without this header, the coordinator omits payloads to fit gRPC's default limit of 4 MiB.
         limit = overrides.get("grpc.max_receive_message_length", -1)
@@ -269,6 +271,18 @@ class Transport:
         """Make an idempotent call. Retry it during an outage, but not after `deadline_s` on the loop's clock."""
         return await self.retry(partial(self.call_once, rpc, request, doing=doing), deadline_s)
 
+    async def call_saga(
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
+        *,
+        doing: str,
+        deadline_s: float = math.inf,
+    ) -> Response:
+        """Like `call`, for a request that names a saga whose start may still be in an outbox."""
+        send = partial(self.call, rpc, request, doing=doing, deadline_s=deadline_s)
+        return await retry_after_start(self.outboxes, cast("Any", request).saga_id, send)
+
     async def retry(self, attempt: Callable[[], Awaitable[Response]], deadline_s: float) -> Response:
         """Repeat `attempt` as `call` repeats `call_once`."""
         outage = None
@@ -296,7 +310,7 @@ class Transport:
         view = SAGA_VIEW_BASIC if is_basic else SAGA_VIEW_UNSPECIFIED
         request = GetSagaRequest(saga_id=saga_id, allow_outline=self.takes_outlines or is_basic, view=view)
         doing = f"getting saga {saga_id!r}"
-        response = await self.call(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)
+        response = await self.call_saga(self.sagas.GetSaga, request, doing=doing, deadline_s=deadline_s)
         if is_basic:  # An older node ignores the view, and may omit payloads. Nobody reads them.
             return response.saga
         return await self.whole(response.saga, doing=doing, deadline_s=deadline_s)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -84,6 +84,7 @@ class _Database:
     def __init__(self, alias: str) -> None:
         self._alias = alias
         self._thread = ThreadPool(1, thread_name_prefix="amends-outbox")
+        self._read_thread = ThreadPool(1, thread_name_prefix="amends-outbox-read")
 
     async def run(self, work: Callable[[RelayStore], T]) -> T:
         def transact() -> T:
@@ -92,12 +93,24 @@ class _Database:
 
         return await asyncio.get_running_loop().run_in_executor(self._thread, transact)
 
+    async def read(self, work: Callable[[RelayStore], T]) -> T:
+        """On SQLite, an IMMEDIATE transaction would wait for the caller's own, and so may the relay's thread."""
+        if connections[self._alias].vendor == "postgresql":
+            return await self.run(work)
+
+        def read_without_transaction() -> T:
+            with untraced(), closing(connections[self._alias]) as connection:
+                return work(RelayStore(partial(execute, connection), on_postgresql=False))
+
+        return await asyncio.get_running_loop().run_in_executor(self._read_thread, read_without_transaction)
+
     def explain(self, problem: Exception) -> Exception:
         return explain(problem, self._alias)
 
     def close(self) -> None:
         self._thread.submit(connections.close_all)
         self._thread.shutdown()
+        self._read_thread.shutdown()
 
     def _transact(self, work: Callable[[RelayStore], T]) -> T:
         """Keep the connection between polls whatever `CONN_MAX_AGE` says, unless it failed or belongs to a pool."""

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
+from sqlalchemy import Connection, StaticPool
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -47,6 +48,10 @@ class Relay(BaseRelay):
     outage, the relay logs warnings to `amends.outbox` and retries. With a synchronous standby, it delivers an event
     only after the standby has it. A process that does nothing else can await `run()`.
 
+    While the relay runs, a request of its `client` need not wait for a start's delivery. If a request finds no saga,
+    the relay searches the outbox for a committed start and delivers it at once, even without the lease. The client
+    then repeats the request. If the start may still be waiting, the client raises `StartPendingError`.
+
     Args:
         sessions: An `async_sessionmaker` or `sessionmaker` for the participant's database.
         publisher: The destination. Close it after the relay stops.
@@ -69,31 +74,43 @@ class Relay(BaseRelay):
 
 
 class _Database:
-    """A `RelayDatabase` on SQLAlchemy. Sync sessions run in a dedicated thread."""
+    """A `RelayDatabase` on SQLAlchemy. Sync sessions run in dedicated threads."""
 
     def __init__(self, sessions: Sessions) -> None:
         self.threaded = not is_async(sessions, OutboxUseError)
         self._new_session = partial(new_session, sessions, OutboxUseError)
         session = self._new_session()  # never used, so it opens no connection
-        check_database(session if self.threaded else session.sync_session)
+        bind = check_database(session if self.threaded else session.sync_session)
+        self._shares_connection = isinstance(bind, Connection) or isinstance(bind.pool, StaticPool)
         self._thread = ThreadPool(1, thread_name_prefix="amends-outbox")
+        self._read_thread = ThreadPool(1, thread_name_prefix="amends-outbox-read")
 
     async def run(self, work: Callable[[RelayStore], T]) -> T:
         """Run `work` in one transaction. Database errors propagate. Tracing is off, because a relay polls."""
+        return await self._run_on(self._thread, work)
+
+    async def read(self, work: Callable[[RelayStore], T]) -> T:
+        """See `RelayDatabase`. The relay's own thread may be waiting for the caller's write lock."""
+        if self._shares_connection:  # The read would see the caller's open transaction, and then commit it.
+            raise OutboxUseError("The sessions share one connection. Bind them to an engine with a pool.")
+        return await self._run_on(self._read_thread, work)
+
+    async def _run_on(self, thread: ThreadPool, work: Callable[[RelayStore], T]) -> T:
         if not self.threaded:
             with untraced():
                 async with self._new_session() as session:
                     result: T = await session.run_sync(_transact, work)
                     return result
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_sync, work)
+        return await asyncio.get_running_loop().run_in_executor(thread, self._run_sync, work)
 
     def explain(self, problem: Exception) -> Exception:
         """See `RelayDatabase`."""
         return translate_error(problem)
 
     def close(self) -> None:
-        """Wait for the running transaction and stop the thread."""
+        """Wait for the running transactions and stop the threads."""
         self._thread.shutdown()
+        self._read_thread.shutdown()
 
     def _run_sync(self, work: Callable[[RelayStore], T]) -> T:
         with untraced(), self._new_session() as session:

@@ -48,9 +48,12 @@ def start_saga(
     This makes no network call. A `Relay` with a `client` delivers the start after the commit. See `publish` for
     `session`, and `SagaClient.start` for the other arguments.
 
-    Until the delivery, reading the saga raises `SagaNotFoundError`. A start that the coordinator refuses stays in the
-    outbox with its error, under the topic `amends.start-saga`. The relay's credentials need the right to start the saga
-    and to register its definition. Your trace continues, without its baggage.
+    The client of a running relay can use the saga straight after the commit. Any other client raises
+    `SagaNotFoundError` until the delivery.
+
+    A start that the coordinator refuses stays in the outbox with its error, under the topic `amends.start-saga`. The
+    relay's credentials need the right to start the saga and to register its definition. Your trace continues, without
+    its baggage.
 
     The row is not encrypted. It holds the input, the metadata and the definition. Pass a definition's name to store
     less; the saga then runs the version that is the default at delivery.

@@ -12,14 +12,16 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
 import amends.django
-from amends import Rejected, outbox
+from amends import Rejected, SagaNotFoundError, outbox
 from tests.support.barrier import effects, points_calls
 from tests.support.barrier.django_participant import DjangoEffects, django_database_at
 from tests.support.barrier.drivers import PSYCOPG, PSYCOPG2, url_for_case
 from tests.support.barrier.go_points import built, points_process
 from tests.support.barrier.participant import Step, database_at, make_tables, running_participant
 from tests.support.django_app import django_database
+from tests.support.participant.bank import Script, payment
 from tests.support.postgres import NOT_TESTED, find_package, replicated_servers
+from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -164,6 +166,31 @@ async def test_outbox(servers, database, django):
 
         free.set()
         assert {event.key for event in await publisher.received(2)} == {"slow", "unconfirmed"}
+
+    engine.dispose()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("django", [False, True])
+async def test_request_does_not_deliver_an_unconfirmed_start(servers, database, tmp_path, django):
+    engine = create_engine(effects.with_driver(database))
+    outbox.TABLES.create_all(engine)
+    sessions = sessionmaker(engine)
+
+    def write():
+        with sessions.begin() as session:
+            outbox.start_saga(payment(), Script(["ok"]), saga_id="order-7", session=session)
+
+    async with (
+        in_process_coordinator(tmp_path) as node,
+        django_database(database) as alias,
+        amends.django.Relay(client=node.client, using=alias) if django else outbox.Relay(sessions, client=node.client),
+        cancelled_waits(servers),
+    ):
+        await asyncio.to_thread(write)
+
+        with pytest.raises(SagaNotFoundError, match="may still be in the outbox"):
+            await node.client.get("order-7")
 
     engine.dispose()
 

@@ -72,11 +72,11 @@ class OutboxDatabase:
         """Record the statements of a new Django connection."""
         connection.execute_wrappers[:] = [lambda run, sql, *rest: self.statements.append(sql) or run(sql, *rest)]
 
-    def relay(self, *arguments: Any) -> Any:
+    def relay(self, *arguments: Any, **options: Any) -> Any:
         """Return a relay, which is Django's if the database has an alias."""
-        return (
-            amends.django.Relay(*arguments, using=self.alias) if self.alias else outbox.Relay(self.sessions, *arguments)
-        )
+        if self.alias:
+            return amends.django.Relay(*arguments, using=self.alias, **options)
+        return outbox.Relay(self.sessions, *arguments, **options)
 
     async def run(self, work: Callable[[Session | AsyncSession], T]) -> T:
         """Run `work` in a transaction."""

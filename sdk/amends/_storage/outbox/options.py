@@ -16,6 +16,8 @@ class RelayOptions:
     """How often to poll for events from other processes. Local commits wake the relay at once."""
     publish_timeout: timedelta = timedelta(seconds=5)
     """How long the broker may take for one event before the relay retries it."""
+    read_timeout: timedelta = timedelta(seconds=1)
+    """How long a request for a missing saga waits while the relay searches the outbox for its start."""
     initial_delay: timedelta = timedelta(milliseconds=100)
     """The first retry delay. It doubles after each failure, and half of it is random."""
     maximum_delay: timedelta = timedelta(seconds=60)

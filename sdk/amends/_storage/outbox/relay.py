@@ -11,6 +11,7 @@ import uuid
 from typing import TYPE_CHECKING
 
 from amends._shared.tracing import outside_trace
+from amends._storage.outbox.early_starts import EarlyStarts
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.lease import LeaseLostError, RelayLease
 from amends._storage.outbox.options import RelayOptions, outage_delay_s, should_warn
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from amends._client.client import SagaClient
+    from amends._client.outboxes import Outboxes
     from amends._client.sync_client import SyncSagaClient
     from amends._storage.outbox.event import Publisher
     from amends._storage.outbox.store import RelayDatabase
@@ -49,10 +51,15 @@ class BaseRelay:
         self._options = options
         self._holder = str(uuid.uuid4())
 
+        # The client may be None, or a test's stand-in that has only `start_stored`.
+        async_client = getattr(client, "_async", client)
+        self._client_outboxes: Outboxes = getattr(async_client, "_outboxes", [])
+
         self._loop: asyncio.AbstractEventLoop | None = None
         self._signal = asyncio.Event()
         self._delivered: set[int] = set()
         self._lease: RelayLease | None = None
+        self._started = threading.Event()
         self._stopping = False
         self._task: asyncio.Task[None] | None = None
         self._thread: threading.Thread | None = None
@@ -66,10 +73,17 @@ class BaseRelay:
         if self._loop is not None:
             raise OutboxUseError("This relay was already started. Create a new Relay.")
         self._loop = asyncio.get_running_loop()
+
+        early_starts = EarlyStarts(self._database, self._publisher, self._options)
+        self._client_outboxes.append(early_starts.deliver)
         commit_listeners.add(self._wake)
+        self._started.set()
+
         try:
             await self._relay()
+            await early_starts.close()
         finally:
+            self._client_outboxes.remove(early_starts.deliver)
             commit_listeners.discard(self._wake)
             self._database.close()
 
@@ -99,6 +113,7 @@ class BaseRelay:
             )
         self._thread = threading.Thread(target=self._run_in_thread, name="amends-outbox-relay", daemon=True)
         self._thread.start()
+        self._started.wait()  # The block's first request may already need the relay.
         return self
 
     def __exit__(
@@ -113,6 +128,8 @@ class BaseRelay:
             asyncio.run(self.run())
         except Exception:
             log.exception("The outbox relay crashed and stopped delivering")
+        finally:
+            self._started.set()
 
     async def _relay(self) -> None:
         fault_count = 0

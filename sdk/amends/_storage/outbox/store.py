@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from amends._storage.outbox.event import Event
+from amends._storage.outbox.starts import CONTENT_TYPE
 from amends._storage.sql import Result, columns_sql, parse_time, time_sql
 
 if TYPE_CHECKING:
@@ -93,15 +94,34 @@ class RelayStore:
         if not refused:
             condition += ' AND "key" NOT IN (SELECT "key" FROM amends_outbox WHERE attempt_count > 0)'
 
+        events = self._oldest_events(condition, {"without": list(without), "limit": int(limit)})
+        if events and self._on_postgresql:
+            self._execute("UPDATE amends_outbox_relay SET holder = holder WHERE name = 'relay'", {})
+        return events
+
+    def next_event_of_saga(self, saga_id: str) -> Event | None:
+        """If a saga has a stored start, return the oldest event of its key. That may be an event before the start.
+
+        On PostgreSQL, this rewrites the event's row to wait for the standby, as `next_events` rewrites the lease.
+        """
+        has_start = 'EXISTS (SELECT 1 FROM amends_outbox WHERE "key" = %(key)s AND content_type = %(start)s)'
+        values = {"key": saga_id, "start": CONTENT_TYPE, "limit": 1}
+        events = self._oldest_events(f'"key" = %(key)s AND {has_start}', values)
+        if not events:
+            return None
+
+        if self._on_postgresql:
+            sql = "UPDATE amends_outbox SET attempt_count = attempt_count WHERE id = %(id)s"
+            self._execute(sql, {"id": events[0].number})
+        return events[0].event
+
+    def _oldest_events(self, condition: str, values: Mapping[str, object]) -> list[WaitingEvent]:
         create_time = time_sql("create_time", on_postgresql=self._on_postgresql)
         rows = self._execute(
             f"SELECT id, attempt_count, CAST(headers AS TEXT), {create_time}, {columns_sql(_EVENT_COLUMNS)} "
             f"FROM amends_outbox WHERE {condition} ORDER BY id LIMIT %(limit)s",
-            {"without": list(without), "limit": int(limit)},
+            values,
         ).rows
-
-        if rows and self._on_postgresql:
-            self._execute("UPDATE amends_outbox_relay SET holder = holder WHERE name = 'relay'", {})
         return [_waiting_event(*row) for row in rows]
 
     def delete_events(self, numbers: Collection[int]) -> None:
@@ -130,6 +150,10 @@ class RelayDatabase(Protocol):
 
     async def run(self, work: Callable[[RelayStore], T]) -> T:
         """Run `work` in one transaction. Raises database errors, also if a synchronous standby may lack the commit."""
+        ...
+
+    async def read(self, work: Callable[[RelayStore], T]) -> T:
+        """Like `run`, for a client's request. On SQLite `work` only reads, and should not wait for another writer."""
         ...
 
     def explain(self, problem: Exception) -> Exception:
