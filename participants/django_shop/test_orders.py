@@ -11,6 +11,7 @@ import pytest
 from django.core.management import call_command
 from django.test import Client, override_settings
 
+from amends.django.models import RelayLease
 from amends.testing import Rehearsal, run
 from django_shop import checkout, services, vendor
 from django_shop.checkout import provider, sagas
@@ -25,6 +26,12 @@ def api(transactional_db: None, tmp_path: Path) -> Iterator[PaymentApi]:
     with override_settings(LEDGER_URL=f"sqlite:///{tmp_path}/sagas.db"), payment_api() as api, sagas():
         provider.http.base_url = api.url
         yield api
+
+
+@pytest.fixture
+def dead_relay(api: PaymentApi) -> None:
+    """A worker has crashed with the outbox's lease, so no relay delivers a start by itself."""
+    RelayLease.objects.create(name="relay", holder="dead", expire_s=time.time() + 3_600)
 
 
 def place(title: str, *, card: str = "visa", until: str = "paid") -> UUID:
@@ -61,6 +68,23 @@ def test_a_cancellation_after_a_swap_refunds_everything(api: PaymentApi) -> None
     assert cancel(order) == {"status": "cancelled"}
     assert api.paid() == []
     assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+@pytest.mark.usefixtures("dead_relay")
+def test_a_cancellation_straight_after_the_order_is_accepted(api: PaymentApi) -> None:
+    order = place("Middlemarch", until="placed")
+
+    assert cancel(order) == {"status": "cancelled"}
+    assert api.paid() == []
+    assert stock() == {"Emma": 10, "Middlemarch": 10}
+
+
+@pytest.mark.usefixtures("dead_relay")
+def test_a_swap_straight_after_the_order_is_accepted(api: PaymentApi) -> None:
+    order = place("Middlemarch", until="placed")
+
+    assert swap(order, "Emma") == {"cents": 900}
+    assert api.paid() == [900]
 
 
 def test_a_failed_swap_keeps_the_book(api: PaymentApi, client: Client) -> None:

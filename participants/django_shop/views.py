@@ -35,11 +35,6 @@ def error(status: int, reason: object) -> JsonResponse:
     return JsonResponse({"error": reason}, status=status)
 
 
-def no_saga(order: Order) -> JsonResponse:
-    """The relay has yet to start a new order's saga, or the coordinator has deleted an old one's."""
-    return error(503, "TRY_AGAIN") if order.status == "placed" else error(409, "TOO_LATE")
-
-
 @require_POST
 def place_order(request: HttpRequest) -> JsonResponse:
     form = OrderForm(request.POST)
@@ -72,12 +67,10 @@ def swap_book(request: HttpRequest, order_id: UUID) -> JsonResponse:
         cents = sagas().ask(f"order-{order.pk}", swap, data["title"], event_id=data["request_id"], timeout=WAIT)
     except amends.SignalRefusedError as refusal:
         return error(409, refusal.reason)
-    except amends.NoReplyError:
-        return error(409, "TOO_LATE")
-    except amends.SagaNotFoundError:
-        return no_saga(order)
-    except amends.ReplyTimeoutError:
+    except (amends.ReplyTimeoutError, amends.StartPendingError):
         return error(503, "TRY_AGAIN")
+    except (amends.NoReplyError, amends.SagaNotFoundError):
+        return error(409, "TOO_LATE")
     return JsonResponse({"cents": cents})
 
 
@@ -89,12 +82,10 @@ def cancel_order(request: HttpRequest, order_id: UUID) -> JsonResponse:
     try:
         handle.abort("the customer has cancelled")
         end = handle.wait(timeout=WAIT)
-    except amends.PastPointOfNoReturnError:
-        return error(409, "TOO_LATE")
-    except amends.SagaNotFoundError:
-        return no_saga(order)
-    except (amends.WaitTimeoutError, amends.CoordinatorUnavailableError):
+    except (amends.WaitTimeoutError, amends.CoordinatorUnavailableError, amends.StartPendingError):
         return error(503, "TRY_AGAIN")
+    except (amends.PastPointOfNoReturnError, amends.SagaNotFoundError):  # An old order's saga may have been deleted.
+        return error(409, "TOO_LATE")
 
     if isinstance(end, amends.Compensated):
         return JsonResponse({"status": "cancelled"})
