@@ -1,6 +1,7 @@
 """The saga of an order, its steps, and the coordinator that runs it."""
 
-from datetime import timedelta
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 from functools import cache
 from uuid import UUID
 
@@ -37,6 +38,11 @@ swap = Signal("swap", str, reply=int)  # It takes the new title, and answers wit
 MAX_SWAPS = 100  # Each request uses a few of the saga's 2,000 steps.
 
 
+@dataclass
+class CoolingOff:
+    until: datetime
+
+
 def buy(saga: SyncRunningSaga, order_id: UUID, title: str, card: str) -> int:
     cents = saga.call(reserve(order_id, title))
     saga.call(charge(order_id, card, cents), on_unknown=OnUnknown.COMPENSATE)
@@ -50,6 +56,7 @@ def checkout(saga: SyncRunningSaga, order_id: UUID, title: str, card: str) -> No
     saga.call("mark_paid", set_status(order_id, "paid"), compensation=False)
 
     deadline = saga.now() + settings.COOLING_OFF
+    saga.set_status(CoolingOff(until=deadline))
     for _ in range(MAX_SWAPS):
         event = saga.receive(swap, deadline=deadline)
         if event is None:

@@ -2,8 +2,9 @@
 
 import time
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 from uuid import UUID, uuid4
 
@@ -55,6 +56,10 @@ def cancel(order: UUID) -> object:
     return Client().post(f"/orders/{order}/cancel").json()
 
 
+def saga_status(order: UUID) -> Any:
+    return Client().get(f"/orders/{order}/status").json()
+
+
 def stock() -> dict[str, int]:
     return {book.title: book.copies for book in Book.objects.exclude(copies=0)}
 
@@ -85,6 +90,24 @@ def test_a_swap_straight_after_the_order_is_accepted(api: PaymentApi) -> None:
 
     assert swap(order, "Emma") == {"cents": 900}
     assert api.paid() == [900]
+
+
+@pytest.mark.usefixtures("dead_relay")
+def test_the_status_follows_an_order_from_its_commit_to_its_cancellation() -> None:
+    order = place("Middlemarch", until="placed")
+    assert saga_status(order)["state"] == "running"
+
+    swap(order, "Emma")  # The reply shows that the cooling-off period has begun.
+    time_left = datetime.fromisoformat(saga_status(order)["cancel_until"]) - datetime.now(UTC)
+    assert timedelta(minutes=25) < time_left < timedelta(minutes=31)
+
+    cancel(order)
+    assert saga_status(order) == {"state": "compensated", "cancel_until": None}
+
+
+@pytest.mark.usefixtures("api")
+def test_an_unknown_order_has_no_status(client: Client) -> None:
+    assert client.get(f"/orders/{uuid4()}/status").status_code == 404
 
 
 def test_a_failed_swap_keeps_the_book(api: PaymentApi, client: Client) -> None:

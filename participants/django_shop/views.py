@@ -14,7 +14,7 @@ from django.urls import path
 from django.views.decorators.http import require_GET, require_POST
 
 import amends.django
-from django_shop.checkout import checkout, sagas, swap
+from django_shop.checkout import CoolingOff, checkout, sagas, swap
 from django_shop.models import Order
 
 WAIT = timedelta(seconds=10)  # Keep this well below the web server's timeout.
@@ -52,6 +52,20 @@ def place_order(request: HttpRequest) -> JsonResponse:
 def show_order(request: HttpRequest, order_id: UUID) -> JsonResponse:
     order = get_object_or_404(Order, pk=order_id)
     return JsonResponse({"status": order.status, "books": [book.title for book in order.books.all()]})
+
+
+@require_GET
+@transaction.non_atomic_requests
+def show_status(request: HttpRequest, order_id: UUID) -> JsonResponse:
+    try:
+        status = sagas().handle(checkout, f"order-{order_id}").status(CoolingOff)
+    except (amends.CoordinatorUnavailableError, amends.StartPendingError):
+        return error(503, "TRY_AGAIN")
+    except amends.SagaNotFoundError:
+        return error(404, "NOT_FOUND")
+
+    cancel_until = status.value.until if status.value else None
+    return JsonResponse({"state": status.state, "cancel_until": cancel_until})
 
 
 @require_POST
@@ -95,6 +109,7 @@ def cancel_order(request: HttpRequest, order_id: UUID) -> JsonResponse:
 urlpatterns = [
     path("orders", place_order),
     path("orders/<uuid:order_id>", show_order),
+    path("orders/<uuid:order_id>/status", show_status),
     path("orders/<uuid:order_id>/swap", swap_book),
     path("orders/<uuid:order_id>/cancel", cancel_order),
 ]

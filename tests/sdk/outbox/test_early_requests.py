@@ -85,6 +85,7 @@ async def first_change(handle):
 
 REQUESTS = {
     "get": (lambda handle: handle.get(), "expired"),
+    "status": (lambda handle: handle.status(), "expired"),
     "watch": (first_change, "expired"),
     "wait": (lambda handle: handle.wait(), "expired"),
     "step_response": (lambda handle: handle.step_response("quote", int), "expired"),

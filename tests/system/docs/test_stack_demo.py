@@ -97,7 +97,7 @@ def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
 def test_shop_passes_its_own_tests(terminal, no_inference, database, request):
     if database == "postgres":
         terminal.environment["DJANGO_SHOP_DATABASE_URL"] = request.getfixturevalue("postgres_database")
-    assert " 12 passed in " in terminal.run(f"python -m pytest -p no:cacheprovider -p no:langsmith_plugin {SHOP}")
+    assert " 14 passed in " in terminal.run(f"python -m pytest -p no:cacheprovider -p no:langsmith_plugin {SHOP}")
 
 
 @pytest.mark.exhaustive
