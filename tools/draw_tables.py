@@ -153,7 +153,8 @@ def warning_entries() -> str:
         paragraphs.append(f"## {inspect.cleandoc(module.__doc__ or '').replace('.', '', 1)}")
         for kind in kinds:
             paragraphs.append(f"### `{kind.code}`")
-            paragraphs.append(f"*{kind.level.capitalize()}, logger `{kind.logger}`.* {kind.explanation}")
+            logger = f", logger `{kind.logger}`" if kind.logger else ""
+            paragraphs.append(f"*{kind.level.capitalize()}{logger}.* {kind.explanation}")
     return "\n\n".join(paragraphs) + "\n"
 
 

@@ -19,13 +19,15 @@ from typing import TYPE_CHECKING, Any
 
 import uvloop
 
+from amends._shared.catalogue.emitting import accept_warnings
+from amends._shared.catalogue.entries import coordinator as entries
 from amends._shared.threads import to_thread
 from amends_coordinator.definitions.compiled import DEFAULT_LEDGER_NAME
 from amends_coordinator.embedding import EmbeddedSettings, Embedding, ledger_identity
 from amends_coordinator.engine.registry.announcements import Announcement
 from amends_coordinator.grpc_api.server import ApiServer, CannotListenError, target
 from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger, place_of, reencrypt_ledger, sqlite_file, upgrade
-from amends_coordinator.logger import get_logger, standard_logging
+from amends_coordinator.logger import get_logger, standard_logging, warn_at_start
 from amends_coordinator.node import Coordinator, api_settings
 from amends_coordinator.ports.ledger import (
     ForeignNodeError,
@@ -109,6 +111,7 @@ async def serve(
         SettingsError, CannotListenError, LedgerError: the coordinator cannot start or continue.
     """
     settings.check()
+    accept_warnings(settings.accept_warnings)
     if settings.breakpoints and embedding is None and on_event is None:  # Only `amends dev` passes `on_event`.
         raise SettingsError(["AMENDS_BREAKPOINTS is only for development: unset it, or run `amends dev`."])
     security = Security(settings)
@@ -206,8 +209,7 @@ async def _serve_incarnations(
 
 def _adopt_name(settings: Settings, error: LedgerNameError) -> Settings:
     if error.used_by:  # A stored name is meant to be used without the setting.
-        repair = f"set AMENDS_LEDGER_NAME={error.name}, or the name is lost at a start without sagas or peers"
-        _log.warning(names.LEDGER_NAME_ADOPTED, **{names.LEDGER_NAME: error.name, names.REPAIR: repair})
+        warn_at_start(_log, names.LEDGER_NAME_ADOPTED, entries.ADOPTED_LEDGER_NAME(error.name), ledger_name=error.name)
     return settings.model_copy(update={"ledger_name": error.name})
 
 
@@ -219,11 +221,7 @@ def _warn_about_name(used: str, former: str, name: str) -> None:
         _log.warning(names.LEDGER_RENAMED, **fields)
     elif used == DEFAULT_LEDGER_NAME and name not in {"", DEFAULT_LEDGER_NAME}:
         # A used ledger takes no name, because a running saga would repeat its calls with new keys.
-        repair = (
-            f"when every saga has ended, stop all workers and set AMENDS_LEDGER_NAME={name}; "
-            f"to keep the present keys, set it to {DEFAULT_LEDGER_NAME}"
-        )
-        _log.warning(names.LEDGER_UNNAMED, **{names.REPAIR: repair})
+        warn_at_start(_log, names.LEDGER_UNNAMED, entries.UNNAMED_LEDGER(name, default=DEFAULT_LEDGER_NAME))
 
 
 def _new_ledger(settings: Settings, exports: Exports | None, embedding: Embedding | None, name_if_new: str) -> Ledger:
@@ -260,11 +258,17 @@ def run(
 ) -> int:
     """Like `serve`, but run until SIGTERM or SIGINT and return the exit code. `ready` defaults to printing."""
     configure(level=settings.log_level, form=settings.log_format)
-    for variable, meant in misspelt(os.environ).items():
-        _log.warning(names.SETTING_MISSPELT, **{names.VARIABLE: variable, names.SETTING: meant})
+    warn_of_misspelt_variables()
     if settings.workers > 1:
         return _run_until_signal(partial(supervise, settings, _run_worker, ready=ready or _print_address))
     return _run_until_signal(partial(serve, settings, ready=ready or _print_address, on_event=on_event))
+
+
+def warn_of_misspelt_variables() -> None:
+    """Log each environment variable whose name is like that of a setting."""
+    for variable, setting in misspelt(os.environ).items():
+        warning = entries.MISSPELT_SETTING(variable, setting=setting)
+        warn_at_start(_log, names.SETTING_MISSPELT, warning, variable=variable, setting=setting)
 
 
 def _run_worker(settings: Settings, ready: Callable[[str], None]) -> int:
@@ -348,7 +352,8 @@ async def _until_signal(work: Callable[..., Coroutine[Any, Any, int | None]]) ->
 def _open_exports(settings: Settings, *, embedded: bool) -> Exports | None:
     config = settings.telemetry()
     for variable, reason in config.warnings.items():
-        _log.warning(names.OTEL_IGNORED, **{names.VARIABLE: variable, names.REASON: reason})
+        warning = entries.IGNORED_OTEL_VARIABLE(variable, problem=reason)
+        warn_at_start(_log, names.OTEL_IGNORED, warning, names.REASON, variable=variable)
     if not config.enabled:
         return None
 

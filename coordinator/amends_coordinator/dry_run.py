@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from amends._shared.catalogue.entries.definitions import ALWAYS_FAILS, LARGE_DEFINITION
 from amends._shared.child_sagas import REGISTRATION_LIMIT_BYTES
 from amends._shared.inputs import parse_size, variable
 from amends._shared.payloads.reading import may_change
@@ -39,7 +40,13 @@ from amends_coordinator.definitions.bindings.entry import EntryChecks
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.compiled import calls_of
-from amends_coordinator.definitions.errors import BindingError, InvalidDefinitionError, PayloadError, Violation
+from amends_coordinator.definitions.errors import (
+    BindingError,
+    DefinitionWarning,
+    InvalidDefinitionError,
+    PayloadError,
+    Violation,
+)
 from amends_coordinator.definitions.payloads.completion import Need, Sender, complete
 from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
@@ -61,7 +68,7 @@ if TYPE_CHECKING:
 _Names = frozenset[str]
 
 
-def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[Violation]:
+def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[DefinitionWarning]:
     """Return what a coordinator with this process's size settings would refuse.
 
     Raises:
@@ -77,13 +84,13 @@ def refusals(sent: pb.SagaDefinition, resolved: pb.SagaDefinition) -> list[Viola
 
     limit_bytes = max(REGISTRATION_LIMIT_BYTES, 4 * payload_bytes)
     if sent.ByteSize() > limit_bytes:
-        problem = f"it has {sent.ByteSize()} bytes, and a request may have {limit_bytes}"
-        run.violations.append(Violation("definition", f"{problem}; raise AMENDS_PAYLOAD_LIMIT_BYTES"))
+        warning = LARGE_DEFINITION(resolved.name, size_bytes=sent.ByteSize(), limit_bytes=limit_bytes)
+        run.warnings.append(DefinitionWarning("definition", warning))
 
     fields = Schema(resolved.descriptors).message(resolved.input_type).fields_by_name
-    with run.reporting("definition"):
+    with run.reporting("definition", resolved.name):
         run.saga(resolved, b"", unknown=frozenset(fields), room=None, at="")
-    return run.violations
+    return run.warnings
 
 
 @dataclass(slots=True)
@@ -110,7 +117,7 @@ class _State:
 
 class _DryRun:
     def __init__(self, limits: SizeLimits) -> None:
-        self.violations: list[Violation] = []
+        self.warnings: list[DefinitionWarning] = []
         self._limits = limits
         self._catalog = Catalog()
         self._now = Instant(time.time_ns() // 1_000)
@@ -120,7 +127,7 @@ class _DryRun:
         """Check a saga, once for each input.
 
         `value` is what is known of the input, and `unknown` names its other fields. `at` starts the path of each
-        violation. `core.children` explains `room`, which is None for a saga without a parent.
+        warning. `core.children` explains `room`, which is None for a saga without a parent.
 
         Raises:
             PayloadError: The saga cannot start.
@@ -150,7 +157,7 @@ class _DryRun:
                 begin_us = max((ends_us[name] for name in step.after), default=0)
                 ends_us[step.name] = begin_us
                 place = f"{at}{group}[{index}]"
-                with self.reporting(place):
+                with self.reporting(place, f"{definition.name}.{step.name}"):
                     ends_us[step.name] += self._step(state, step, room, begin_us, place)
         self._checked.add(key)
 
@@ -197,7 +204,7 @@ class _DryRun:
     def _calls(self, state: _State, step: pb.Step, room: int, at: str) -> None:
         for direction, call in calls_of(step):
             place = f"{at}.{direction.lower()}"
-            with self.reporting(place):
+            with self.reporting(place, f"{state.compiled.plan.name}.{step.name}"):
                 request, unknown = self._request(state, step, direction, call)
                 if call.HasField("saga"):
                     self.saga(call.saga, request, unknown, room, f"{place}.saga.")
@@ -231,12 +238,12 @@ class _DryRun:
         return parsed.SerializePartialToString(deterministic=True), frozenset(unknown)
 
     @contextmanager
-    def reporting(self, path: str) -> Generator[None]:
+    def reporting(self, path: str, subject: str) -> Generator[None]:
         """Record a refusal, and go on after the block."""
         try:
             yield
         except (BindingError, PayloadError, UnreadableResponseError) as error:
-            self.violations.append(Violation(path, f"this fails whenever a saga reaches it: {error}"))
+            self.warnings.append(DefinitionWarning(path, ALWAYS_FAILS(subject, error=error)))
 
 
 def _may_change(field: FieldDescriptor) -> bool:

@@ -7,8 +7,12 @@ from contextlib import contextmanager
 from functools import cached_property, partialmethod
 from typing import TYPE_CHECKING, Any
 
+from amends._shared.catalogue.emitting import emit
+
 if TYPE_CHECKING:
     from collections.abc import Generator
+
+    from amends._shared.catalogue.kinds import WarningText
 
 _embedded: list[None] = []  # one item for each coordinator that runs inside an application
 
@@ -26,6 +30,11 @@ def standard_logging() -> Generator[None]:
 def get_logger(name: str) -> Any:
     """Return a logger with structlog's logging methods that follows `standard_logging`."""
     return _Logger(name)
+
+
+def warn_at_start(log: Any, event: str, warning: WarningText, field: str = "repair", /, **fields: object) -> None:
+    """Log an event with a warning about the settings in `field`, unless it is accepted. Each start logs it again."""
+    emit(warning, log=lambda text: log.warning(event, **fields, **{field: text}), repeat=True)
 
 
 class _Logger:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from amends._shared.catalogue.entries.coordinator import BREAKPOINTS_ON
 from amends._shared.tracing import untraced
 from amends_coordinator.calls.breakpoints import PausableParticipants
 from amends_coordinator.calls.participants import GrpcParticipants
@@ -31,7 +32,7 @@ from amends_coordinator.engine.registry.static_participants import StaticPartici
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
 from amends_coordinator.grpc_api.server import Api, ApiServer
-from amends_coordinator.logger import get_logger
+from amends_coordinator.logger import get_logger, warn_at_start
 from amends_coordinator.participants_file import DeclaredParticipants, read_participants
 from amends_coordinator.ports.ledger import LedgerError
 from amends_coordinator.security import Security
@@ -184,8 +185,7 @@ class Coordinator:
             repair = f"check the unfinished sagas, run `{release}`, and remove --start-held or AMENDS_START_HELD"
             _log.warning(names.NODE_HELD, **{names.NODE: self.node, names.REPAIR: repair})
         if self._settings.breakpoints:
-            repair = "remove --breakpoints, AMENDS_BREAKPOINTS or the setting breakpoints"
-            _log.warning(names.BREAKPOINTS_ON, **{names.REPAIR: repair})
+            warn_at_start(_log, names.BREAKPOINTS_ON, BREAKPOINTS_ON(""))
         return port
 
     async def run(self) -> None:

@@ -19,13 +19,14 @@ from uuid import UUID
 import structlog
 from cachetools import LRUCache
 
+from amends._shared.catalogue.entries.coordinator import REFUSED_REGISTRATION, REFUSED_SETTINGS, UNSERVED_CALL
 from amends_coordinator.calls.fixed_channels import FixedChannels
 from amends_coordinator.calls.reflection import Reflection
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.calls.watching import read_report
 from amends_coordinator.core.guards import awaits_locks, is_suspended
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import LAUNCH, UNTIL_ROLES, FunctionPlan
+from amends_coordinator.core.model.client import CLIENT_PREFIX, LAUNCH, UNTIL_ROLES, FunctionPlan
 from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.plan import SleepPlan
 from amends_coordinator.core.model.reports import SILENT, Progress
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from structlog.typing import FilteringBoundLogger
 
+    from amends._shared.catalogue.kinds import WarningText
     from amends_coordinator.core.model.plan import Plan, StoredDefinition
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -206,13 +208,13 @@ class RehearsedChannels(FixedChannels):
 class RehearsedRegistry(Registry):
     """Warns of a definition that embedded mode would refuse. All participants count as one application."""
 
-    warn: Callable[[str], None]
+    warn: Callable[[WarningText], None]
 
     def check_plan(self, plan: Plan) -> None:
         """See `Registry`."""
         services = {service for announced in self.participants() for service in announced.participant.services}
         for fault in unserved_calls(plan, self.participants(), services):
-            self.warn(f"embedded mode would refuse saga {plan.name!r}: {fault}")
+            self.warn(UNSERVED_CALL(plan.name.removeprefix(CLIENT_PREFIX), name=plan.name, problem=fault))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,7 +241,7 @@ class RehearsedCoordinator:
         hooks: CoordinatorHooks,
         ledger_name: str,
         settings: Mapping[str, float],
-        warn: Callable[[str], None],
+        warn: Callable[[WarningText], None],
     ) -> None:
         self._ledger = WatchedLedger(store, around=self, clock=clock)
         self._hooks = hooks
@@ -354,7 +356,7 @@ class RehearsedCoordinator:
         try:
             checks.raise_if_any()
         except InvalidRequestError as error:
-            self._registry.warn(f"a ParticipantServer could not register participant {participant.name!r}: {error}")
+            self._registry.warn(REFUSED_REGISTRATION(participant.name, problem=error))
 
     def _ended(self, running: asyncio.Task[None]) -> None:
         error = None if running.cancelled() else running.exception()
@@ -373,7 +375,7 @@ def _announcement(participant: RehearsedParticipant) -> Announcement:
     )
 
 
-def refused_settings(settings: Mapping[str, float]) -> list[str]:
+def refused_settings(settings: Mapping[str, float]) -> list[WarningText]:
     """Return why embedded mode would refuse these settings."""
     from amends_coordinator.embedding import EmbeddedSettings  # slow to import
     from amends_coordinator.settings import SettingsError
@@ -381,7 +383,7 @@ def refused_settings(settings: Mapping[str, float]) -> list[str]:
     try:
         EmbeddedSettings.of("sqlite:///unopened.db", settings)
     except SettingsError as error:
-        return error.faults
+        return [REFUSED_SETTINGS("settings", problem=fault) for fault in error.faults]
     return []
 
 

@@ -242,6 +242,10 @@ class Settings(BaseSettings):
     log_format: Literal["console", "json"] = "console"
     """`console` or `json`."""
 
+    accept_warnings: str = ""
+    """The [warnings](warnings.md#accept-a-warning) that the process does not report, such as
+    `long-lock,pivot-without-lookup:charge`."""
+
     @model_validator(mode="before")
     @classmethod
     def _normalize(cls, given: dict[str, object]) -> dict[str, object]:

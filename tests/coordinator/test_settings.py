@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from amends_coordinator import bootstrap
 from amends_coordinator.settings import Settings, SettingsError, is_loopback, misspelt
 
 pytestmark = pytest.mark.unit
@@ -70,6 +71,21 @@ def test_misspelt_variables_are_detected() -> None:
         "AMENDS_LEASE_TTL": "AMENDS_LEASE_TTL_S",
         "AMENDS_LEDGER_URI": "AMENDS_LEDGER_URL",
     }
+
+
+@pytest.mark.provokes("misspelt-setting")
+def test_misspelt_variable_is_logged_unless_accepted(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("AMENDS_PROT", "1")
+    monkeypatch.setenv("AMENDS_LEASE_TTL", "5")
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "misspelt-setting:AMENDS_LEASE_TTL")
+
+    with bootstrap.standard_logging():
+        bootstrap.warn_of_misspelt_variables()
+
+    (message,) = caplog.messages
+    assert message.endswith("repair='rename it to AMENDS_PORT [misspelt-setting]'")
 
 
 def test_conflicting_settings_are_reported_together() -> None:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from google.protobuf.message import Message
 
+    from amends._shared.catalogue.kinds import WarningText
     from amends_coordinator.core.model.plan import StoredDefinition
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.bindings.sizes import TemplateSize
@@ -120,17 +121,24 @@ class RequestedSteps:
             call.request.SetInParent()
         return _renamed(resolved, TEMPLATE_NAME)
 
-    def warnings(self, template: StoredDefinition, compiled: CompiledDefinition, timeout_us: int) -> Iterator[str]:
-        """Yield what `amends check` would say about these steps in a declared saga with this timeout."""
+    def warnings(
+        self, template: StoredDefinition, compiled: CompiledDefinition, timeout_us: int
+    ) -> Iterator[WarningText]:
+        """Yield what `amends check` would say about these steps in a declared saga with this timeout.
+
+        Each subject starts with the step's name, without the number of a repeated call.
+        """
         resolved = pb.SagaDefinition.FromString(template.content)
-        for step, written in zip((*resolved.steps, *resolved.on_compensated), self._steps, strict=True):
+        steps = (*resolved.steps, *resolved.on_compensated)
+        for step, written, numbered_name in zip(steps, self._steps, self._names, strict=True):
+            name = re.sub(r"_\d+$", "", numbered_name)
             planned = compiled.plan.by_name[StepName(step.name)]
             found = step_warnings(step, written, planned, compiled.schema, timeout_us=timeout_us, is_declared=False)
-            for field, text in found:
+            for field, warning in found:
                 if self._role is not StepRole.EFFECT:
-                    yield f"{planned.action.method}: {text}"
+                    yield warning.within(name, f"{planned.action.method}: ")
                 elif field.startswith("compensation."):  # The action of an effect is only a placeholder.
-                    yield f"{step.compensation.method}: {text}"
+                    yield warning.within(name, f"{step.compensation.method}: ")
 
     def instantiate(self, template: CompiledDefinition) -> tuple[AddedStep, ...]:
         """Return the steps with their literals, or raise `PayloadError`."""

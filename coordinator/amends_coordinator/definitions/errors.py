@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from amends._shared.catalogue.kinds import WarningText
+
 MIN_SIMILARITY = 0.75
 """Minimum `difflib` ratio for a spelling suggestion."""
 
@@ -96,6 +98,13 @@ class Violation:
 
     path: str
     description: str
+
+
+@dataclass(frozen=True, slots=True)
+class DefinitionWarning(Violation):
+    """A likely mistake in one field of a valid definition."""
+
+    description: WarningText
 
 
 class InvalidDefinitionError(DefinitionError):

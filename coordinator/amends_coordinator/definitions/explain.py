@@ -14,6 +14,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import MessageToDict
 
+from amends._shared.catalogue.entries.definitions import LONG_LOCK, UNVALIDATED_JSON
 from amends._shared.child_sagas import awaited_child, child_calls
 from amends._shared.formats import enum_word
 from amends._shared.payloads.rules import field_rule
@@ -25,9 +26,9 @@ from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import CHILD_PREFIX, MAX_ITEMS
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, StepKind
 from amends_coordinator.definitions.bindings.builders import source_of
-from amends_coordinator.definitions.bindings.entry import DECLARE, entry_checks
+from amends_coordinator.definitions.bindings.entry import entry_checks
 from amends_coordinator.definitions.bindings.flow import as_binding
-from amends_coordinator.definitions.errors import Violation, clip
+from amends_coordinator.definitions.errors import DefinitionWarning, clip
 from amends_coordinator.definitions.plans import plan_of
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import field_shape, find_path
@@ -89,7 +90,7 @@ class Explanation:
     failure_policy: FailurePolicy
     steps: tuple[StepExplanation, ...]
     on_compensated: tuple[StepExplanation, ...]
-    warnings: tuple[Violation, ...]
+    warnings: tuple[DefinitionWarning, ...]
     on_dead_letter: StepExplanation | None = None
     children: tuple[Explanation, ...] = ()
     locks: tuple[str, ...] = ()
@@ -426,24 +427,19 @@ def _literals(template: pb.MessageTemplate, target: Descriptor, pool: Descriptor
 
 def _warnings(
     resolved: pb.SagaDefinition, written: pb.SagaDefinition, plan: Plan, schema: Schema
-) -> Iterator[Violation]:
+) -> Iterator[DefinitionWarning]:
     places = {step.name: f"steps[{index}].signal" for index, step in enumerate(resolved.steps)}
     for name, checks in entry_checks(resolved, schema).items():
         # The `built_by` service runs the validators of a payload that is sent as JSON.
         if resolved.built_by:
             continue
         if fields := checks.unchecked_fields():
-            yield Violation(
-                places.get(name, "input_type"),
-                f"the saga reads {', '.join(fields)}, but no validator checks a payload that is sent as JSON;"
-                f" {DECLARE}",
-            )
+            warning = UNVALIDATED_JSON(name, fields=", ".join(fields))
+            yield DefinitionWarning(places.get(name, "input_type"), warning.within(plan.name))
 
     # With a zero `lock_timeout`, the lock turns other sagas away, and none of them waits.
     for name in _long_sleeps(resolved) if plan.lock_timeout_us else ():
-        problem = f"the saga holds its locks through the sleep {name}, which may last over a day"
-        remedy = "move the locks and the steps that need them into a child saga"
-        yield Violation("locks[0]", f"{problem}; {remedy}, or accept it with amends check --long-lock-ok {plan.name}")
+        yield DefinitionWarning("locks[0]", LONG_LOCK(plan.name, sleep=name))
 
     # A step that is polled may return an unfinished operation, so it gets no warning about its method.
     polls = [step for step in resolved.steps if form_of(step) is Form.POLL]
@@ -454,9 +450,9 @@ def _warnings(
         for index, step in enumerate(steps):
             planned = plan.by_name[StepName(step.name)].declared
             as_written = written_steps.get(step.name, step)
-            for field, text in step_warnings(step, as_written, planned, schema, timeout_us=plan.timeout_us):
+            for field, warning in step_warnings(step, as_written, planned, schema, timeout_us=plan.timeout_us):
                 if not (field == "action.method" and step.name in polled):
-                    yield Violation(f"{path}[{index}].{field}", text)
+                    yield DefinitionWarning(f"{path}[{index}].{field}", warning.within(f"{plan.name}.{step.name}"))
 
 
 def _long_sleeps(resolved: pb.SagaDefinition) -> Iterator[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from amends._shared.catalogue.entries import definitions as entries
 from amends._shared.step_forms import Form, form_of
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import Descriptor
 
+    from amends._shared.catalogue.kinds import WarningText
     from amends_coordinator.core.model.plan import CallPlan, StepPlan
     from amends_coordinator.definitions.protobuf.schema import Schema
 
@@ -45,8 +47,10 @@ def method_name(call: CallPlan | pb.Call) -> str:
 
 def step_warnings(
     step: pb.Step, written: pb.Step, planned: StepPlan, schema: Schema, *, timeout_us: int, is_declared: bool = True
-) -> Iterator[tuple[str, str]]:
-    """Yield the field and the text of each warning.
+) -> Iterator[tuple[str, WarningText]]:
+    """Yield the field of the step that each warning is about, and the warning.
+
+    A template has no step name of its own, so the caller puts the saga and the step in front of each subject.
 
     Args:
         step: The resolved step.
@@ -58,8 +62,8 @@ def step_warnings(
     """
     if is_declared or not _is_plain_python_pivot(planned, schema):
         yield from _weak_guarantees(step, planned)
-    yield from (("compensation.request", text) for text in _copied_keys(step))
-    yield from (("compensation.request", text) for text in _inherited_fields(step, written, schema))
+    yield from (("compensation.request", warning) for warning in _copied_keys(step))
+    yield from (("compensation.request", warning) for warning in _inherited_fields(step, written, schema))
     yield from _unfinished_operations(step, schema, is_declared=is_declared)
     yield from _short_windows(step, planned, timeout_us)
 
@@ -74,46 +78,27 @@ def _is_plain_python_pivot(step: StepPlan, schema: Schema) -> bool:
     return service.file.name.endswith(f"{service.full_name.replace('.', '/')}.proto")
 
 
-def _weak_guarantees(step: pb.Step, planned: StepPlan) -> Iterator[tuple[str, str]]:
+def _weak_guarantees(step: pb.Step, planned: StepPlan) -> Iterator[tuple[str, WarningText]]:
     action = method_name(step.action)
     # `at_most_once` ends only the retries of the action, and a lookup has no effect to repeat.
     retried = [step.compensation] if step.at_most_once else [step.action, step.compensation]
     weak = next((call for call in retried if call.guarantee == annotations_pb2.GUARANTEE_NONE), None)
     if weak is not None and planned.kind is not StepKind.READ_ONLY:
-        yield (
-            "guarantee",
-            (
-                f"{method_name(weak)} does not deduplicate calls, so a retry may apply its effect twice;"
-                " make it run once per idempotency-key (GUARANTEE_KEY)"
-            ),
-        )
+        yield "guarantee", entries.NO_DEDUPLICATION("", method=method_name(weak))
 
     is_pivot = planned.kind is StepKind.PIVOT and step.action.method
     if is_pivot and step.action.guarantee != annotations_pb2.GUARANTEE_BARRIER and planned.lookup is None:
-        yield (
-            "guarantee",
-            (
-                f"{action} has neither a barrier nor a lookup, so an operator must resolve an unknown outcome; if it"
-                " calls an API, give it a lookup (in Python, @step.lookup); if it changes your database, serve it with"
-                " the barrier (@service.transaction, or GUARANTEE_BARRIER in a proto)"
-            ),
-        )
+        yield "guarantee", entries.PIVOT_WITHOUT_LOOKUP("", method=action)
 
     # The outcome of a child saga is never unknown.
     if _parks_unknown(planned) and not step.action.HasField("saga"):
-        yield (
-            "compensation",
-            (
-                f"if {action} does not respond, an operator must resolve it: the compensation needs its response;"
-                " bind a request field or saga.action_key instead, set by_key, or use the barrier"
-            ),
-        )
+        yield "compensation", entries.COMPENSATION_NEEDS_RESPONSE("", method=action)
 
 
-def _unfinished_operations(step: pb.Step, schema: Schema, *, is_declared: bool) -> Iterator[tuple[str, str]]:
+def _unfinished_operations(step: pb.Step, schema: Schema, *, is_declared: bool) -> Iterator[tuple[str, WarningText]]:
     unchecked_poll = form_of(step) is Form.POLL and not step.action.HasField("rejected_if")
     if unchecked_poll and schema.method(step.action.method).output_type.full_name == "google.longrunning.Operation":
-        yield "action.rejected_if", "a failed operation counts as success; add rejected_if=lambda op: is_set(op.error)"
+        yield "action.rejected_if", entries.UNCHECKED_OPERATION("")
 
     remedies = {
         "action": ", or add a poll step",
@@ -129,16 +114,10 @@ def _unfinished_operations(step: pb.Step, schema: Schema, *, is_declared: bool) 
     for field, remedy in remedies.items():
         call: pb.Call = getattr(step, field)
         if call.method and schema.method(call.method).output_type.full_name == "google.longrunning.Operation":
-            yield (
-                f"{field}.method",
-                (
-                    f"{method_name(call)} returns google.longrunning.Operation, which counts as success even if"
-                    f" unfinished or holds an error; call a method that waits for the result{remedy}"
-                ),
-            )
+            yield f"{field}.method", entries.UNFINISHED_OPERATION(field, method=method_name(call), remedy=remedy)
 
 
-def _short_windows(step: pb.Step, planned: StepPlan, timeout_us: int) -> Iterator[tuple[str, str]]:
+def _short_windows(step: pb.Step, planned: StepPlan, timeout_us: int) -> Iterator[tuple[str, WarningText]]:
     """Find the calls whose participant may forget an idempotency key while the saga still needs it."""
     keys = (pb.SAGA_FIELD_ACTION_KEY, pb.SAGA_FIELD_ACTION_KEY_UUID)
     undo = planned.compensation
@@ -148,18 +127,19 @@ def _short_windows(step: pb.Step, planned: StepPlan, timeout_us: int) -> Iterato
     for field, call in (("action", planned.action), ("compensation", undo)):
         if call is None or not call.idempotency_window_us or planned.kind is StepKind.READ_ONLY:
             continue
-        forgets = f"{method_name(call)} forgets a key after {readable(call.idempotency_window_us)}"
         is_retried = not (step.at_most_once and field == "action")
         if by_key and call is planned.action and call.idempotency_window_us < timeout_us:
-            problem = f"its compensation may look for that key until the saga's timeout ({readable(timeout_us)})"
+            need = f"its compensation may look for that key until the saga's timeout ({readable(timeout_us)})"
         elif is_retried and call.idempotency_window_us < call.retry.total_timeout_us:
-            problem = f"its retry budget is {readable(call.retry.total_timeout_us)}"
+            need = f"its retry budget is {readable(call.retry.total_timeout_us)}"
         else:
             continue
-        yield f"{field}.idempotency_window", f"{forgets}, but {problem}; keep keys for longer, or shorten that time"
+        window = readable(call.idempotency_window_us)
+        warning = entries.SHORT_IDEMPOTENCY_WINDOW(field, method=method_name(call), window=window, need=need)
+        yield f"{field}.idempotency_window", warning
 
 
-def _copied_keys(step: pb.Step) -> Iterator[str]:
+def _copied_keys(step: pb.Step) -> Iterator[WarningText]:
     """Find the action's idempotency key in the compensation: copied from the request, or echoed by the response."""
     keys = {
         binding.target: _KEY_FIELDS[binding.saga]
@@ -172,12 +152,7 @@ def _copied_keys(step: pb.Step) -> Iterator[str]:
         for field, key in keys.items():
             copies_key = f"{field}.".startswith(f"{path}.")  # the key's field, or a message around it
             if source_step == step.name and path == binding.target and copies_key:
-                undo = method_name(step.compensation)
-                yield (
-                    f"{field} copies the action's idempotency key, so a service that deduplicates across methods will"
-                    f" skip {undo}; write {undo}({field}=saga.{key}) to give it its own key, or"
-                    f" {undo}({field}=saga.action_{key}) if it must identify the action"
-                )
+                yield entries.COPIED_IDEMPOTENCY_KEY(field, undo=method_name(step.compensation), key=key)
 
 
 def _parks_unknown(step: StepPlan) -> bool:
@@ -188,7 +163,7 @@ def _parks_unknown(step: StepPlan) -> bool:
     return not step.compensation.finds_unanswered_work and not trusts_lookup
 
 
-def _inherited_fields(step: pb.Step, written: pb.Step, schema: Schema) -> Iterator[str]:
+def _inherited_fields(step: pb.Step, written: pb.Step, schema: Schema) -> Iterator[WarningText]:
     """Find the fields that the action sets and the compensation inherits, where its author hardly wants them."""
     if not (written.action.method and written.compensation.method):
         return
@@ -199,16 +174,12 @@ def _inherited_fields(step: pb.Step, written: pb.Step, schema: Schema) -> Iterat
 
     undo = method_name(step.compensation)
     for field in sorted((inherited & set_by_action) - keys):  # `_copied_keys` reports the keys
-        problem = f"the compensation {undo} leaves out {field}, so it inherits the action's value"
         is_request_id = field.replace("_", "").lower().endswith(_REQUEST_IDS)
         # A request id that is the only field must be what identifies the work.
         if is_request_id and len(given | inherited) > 1:
-            yield (
-                f"{problem}, and a service that deduplicates across methods will skip it; pass its own {field}, or"
-                " pass the action's if it must identify the action"
-            )
+            yield entries.INHERITED_REQUEST_ID(field, undo=undo)
         elif any(_is_restated(name, written, step, schema) for name in given):
-            yield f'{problem}; pass {field} explicitly, with its empty value (such as 0 or "") to leave it unset'
+            yield entries.INHERITED_FIELD(field, undo=undo)
 
 
 def _is_restated(field: str, written: pb.Step, step: pb.Step, schema: Schema) -> bool:

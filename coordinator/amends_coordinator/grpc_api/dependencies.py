@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     import grpc
 
+    from amends._shared.catalogue.kinds import WarningText
     from amends_coordinator.core.tracing import Sampling
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.registry.registry import Registry
@@ -68,7 +69,7 @@ class ApiDependencies:
     catalog: Catalog
     clock: Clock
     telemetry: Telemetry
-    warn_of_step: Callable[[str], None] | None = None
+    warn_of_step: Callable[[WarningText], None] | None = None
     """Gets the warnings about steps that are added at run time, in place of the log."""
 
     @cached_property

@@ -39,6 +39,7 @@ from amends._client.step_requests import (
 from amends._client.transport import PROBE_WAIT_S
 from amends._definition.methods import Call, Compensation, MethodLike, MethodOrCall, with_declared
 from amends._definition.parameters import NO_INPUT
+from amends._shared.catalogue.entries.coordinator import UNCLAIMED_STEPS
 from amends._shared.formats import cut
 from amends._shared.saga_waits import saga_wait
 from amends.errors import (
@@ -274,11 +275,9 @@ class DrivenSaga(SagaReferences, ABC):
                 raise  # an earlier run committed with other steps
 
         if unaccepted and not saga.HasField("failure"):
-            session.transport.notices.warn_of_mistake(
-                self.saga_id,
-                "commits steps that this run never requested or awaited: "
-                f'{cut(", ".join(unaccepted), 1_000)}; claim them with saga.keep(), or roll back with resume="rerun"',
-            )
+            name = saga.definition_name.rpartition(":")[2]  # The stored name has the prefix "client:".
+            warning = UNCLAIMED_STEPS(name, steps=cut(", ".join(unaccepted), 1_000))
+            session.transport.notices.warn_of_saga(self.saga_id, warning)
 
         outcome = await self._wait(saga)
         if not isinstance(outcome, Committed):

@@ -17,6 +17,7 @@ from amends._definition.payloads import is_payload_class, to_repeatable
 from amends._definition.signals import Signal
 from amends._definition.steps import Step
 from amends._definition.waits import declaring_sagas
+from amends._shared.catalogue.entries.coordinator import DROPPED_SIGNAL
 from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import SignalSagaRequest, WaitSagaRequest
 
@@ -68,11 +69,8 @@ async def signal_saga(
 
     # Released webhook handlers send a payload by name or by step, and rely on its redelivery being dropped quietly.
     if response.assumed_repeat and (isinstance(step, Signal) or message is None):
-        # A redelivery looks the same as a second event, so this does not count as a mistake.
-        transport.notices.warn(
-            f"saga {saga_id!r} already has an equal signal {request.step!r}, and dropped this one as a repeat."
-            " If that signal can happen more than once, pass event_id= every time, including the first"
-        )
+        warning = DROPPED_SIGNAL(request.step, signal=request.step)
+        transport.notices.warn_of_saga(saga_id, warning.within(response.saga.definition_name))
     return response.saga
 
 

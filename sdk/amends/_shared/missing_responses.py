@@ -10,15 +10,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from amends._shared.catalogue.entries.definitions import MISSING_RESPONSE
 from amends._shared.child_sagas import child_calls
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
+    from amends._shared.catalogue.kinds import WarningText
     from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 
 
-def condition_warnings(definition: SagaDefinition, missing_ok: Container[str]) -> Iterator[tuple[str, str]]:
+def condition_warnings(definition: SagaDefinition, missing_ok: Container[str]) -> Iterator[tuple[str, WarningText]]:
     """Yield the path and the text of each warning about a valid definition and the children that it contains.
 
     `missing_ok` names the steps whose condition is intended, each as "saga.step".
@@ -35,7 +37,7 @@ def condition_warnings(definition: SagaDefinition, missing_ok: Container[str]) -
 
             cause = absences[source] if tests_field else skips.get(when.timed_out)
             if when.negated and cause and name not in missing_ok:
-                yield f"{group}[{index}].when", _warning(name, source, cause)
+                yield f"{group}[{index}].when", MISSING_RESPONSE(name, source=source, cause=cause)
 
             # `is_set(step.response)` skips nothing if that step always responds.
             needs_only_response = when.present and source and not (tests_field or when.negated)
@@ -58,11 +60,3 @@ def _why_unanswered(step: Step) -> str:
     if step.best_effort:
         return "fails, as a best-effort step may"
     return "has no items" if step.HasField("for_each") else ""
-
-
-def _warning(name: str, source: str, cause: str) -> str:
-    return (
-        f"step {name} also runs if {source} {cause}, because its negated condition is true without a response."
-        f" Test a positive field of {source}'s response instead, such as `declined` for `not_(paid)`. If you mean it,"
-        f" write not_(..., missing_ok=True), or pass --missing-ok {name} for JSON; neither changes the version"
-    )

@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+import amends
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.settings import Settings, SettingsError
 from amends_coordinator.system import SystemClock
@@ -148,6 +149,14 @@ def test_amends_settings_take_precedence(otel):
     assert config.ratio == 1
     assert config.interval_s == 10
     assert not Settings.load(otlp_endpoint="").telemetry().enabled
+
+
+@pytest.mark.provokes("ignored-otel-variable")
+async def test_coordinator_logs_a_value_that_it_ignores(otel, tmp_path, caplog):
+    otel(PROPAGATORS="smoke")
+
+    async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db"):
+        assert "OpenTelemetry variable ignored variable='OTEL_PROPAGATORS'" in caplog.text
 
 
 def test_invalid_values_are_ignored_with_a_warning(otel):

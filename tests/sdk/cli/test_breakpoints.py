@@ -74,6 +74,7 @@ async def test_a_worker_that_is_killed_at_a_breakpoint_is_replaced_as_usual(tmp_
                 assert (await asyncio.wait_for(handle.wait(), 60)).output == 42
 
 
+@pytest.mark.provokes("breakpoints-on")
 async def test_an_embedded_step_gets_more_time_only_while_the_setting_is_on(tmp_path, caplog):
     service = Service("debugging.Clock", barrier=False)
 

@@ -36,8 +36,7 @@ ASSUMED = (
 )
 UNSEALED = (
     "steps[1].guarantee (step pay): Pay has neither a barrier nor a lookup, so an operator must resolve"
-    " an unknown outcome; if it calls an API, give it a lookup (in Python, @step.lookup); if it changes your database,"
-    " serve it with the barrier (@service.transaction, or GUARANTEE_BARRIER in a proto)"
+    " an unknown outcome; give it one of them [pivot-without-lookup]"
 )
 
 

@@ -136,6 +136,7 @@ async def test_second_application_keeps_its_ledger_when_the_path_becomes_the_def
     assert hosted.ledgers() == ["amends_ledger", "amends_ledger_billing"]
 
 
+@pytest.mark.provokes("other-ledgers")
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("setup", "schema"),
@@ -402,6 +403,16 @@ async def test_renamed_application_undoes_earlier_steps(url):
     assert calls == ["reserve old", "release old"]
 
 
+@pytest.mark.provokes("adopted-ledger-name")
+async def test_application_without_the_setting_adopts_the_name_of_its_unfinished_sagas(url, caplog):
+    async with amends.embedded(url, services=SERVICES, settings={"ledger_name": "staging"}) as client:
+        await client.start(approve, Order())
+
+    async with amends.embedded(url, services=SERVICES):
+        assert "set AMENDS_LEDGER_NAME=staging" in caplog.text
+
+
+@pytest.mark.provokes("unnamed-ledger")
 async def test_name_that_is_added_later_warns_until_the_setting_decides(url, caplog):
     await buy(url)
     await buy(url, "order-2", name="shop")

@@ -206,6 +206,7 @@ async def test_step_warns_of_a_nested_field_unless_it_is_declared_as_removed(sho
     assert any("Price(cents)" in text for text in shop.rehearsal.warnings) == (not removed)
 
 
+@pytest.mark.provokes("dropped-signal")
 @on_virtual_time
 async def test_redelivered_signal_is_logged_but_is_no_mistake(shop, caplog):
     pause = Signal("pause")
@@ -221,6 +222,7 @@ async def test_redelivered_signal_is_logged_but_is_no_mistake(shop, caplog):
             await handle.signal(signal)
 
     assert not shop.rehearsal.warnings
+    assert [notice.subject for notice in shop.rehearsal.notices] == ["subscribe.pause"]
     assert "already has an equal signal 'pause'" in caplog.text
 
 

@@ -91,6 +91,21 @@ def test_function_gets_the_warning_of_a_declared_saga(expected):
     assert expected in rehearsed
 
 
+@pytest.mark.provokes("short-idempotency-window")
+@pytest.mark.parametrize(
+    ("name", "is_accepted"), [("pay", True), ("function", True), ("function.pay", True), ("ship", False)]
+)
+def test_warning_of_a_function_is_accepted_at_its_step_or_saga(accept_warnings, name, is_accepted):
+    async def body(saga):
+        action, options = STEPS["until the saga's timeout"]()
+        await saga.call("pay", CreateCharge(request_id="first"), read_only=True)
+        await saga.call("pay", action, **options)  # This step is pay_2.
+
+    accept_warnings(f"short-idempotency-window:{name}")
+
+    assert [warning.subject for warning in rehearsed_warnings(body)] == ([] if is_accepted else ["function.pay.action"])
+
+
 def test_intended_inheritance_gets_no_warning():
     async def body(saga):
         action = CreateCharge(request_id="r", account="a")
@@ -124,6 +139,7 @@ def test_compensation_that_reads_the_response_may_inherit_the_rest():
     )
 
 
+@pytest.mark.provokes("inherited-field")
 def test_compensation_that_copies_one_request_field_is_told_of_the_others():
     (warning,) = inheritance_warnings(
         lambda saga: CreateCharge(account="a", price=saga.input),
@@ -133,6 +149,7 @@ def test_compensation_that_copies_one_request_field_is_told_of_the_others():
     assert "leaves out account" in warning
 
 
+@pytest.mark.provokes("inherited-request-id")
 def test_field_that_only_a_later_call_sets_is_found():
     async def body(saga):
         for request_id in ("", "r"):
@@ -143,6 +160,7 @@ def test_field_that_only_a_later_call_sets_is_found():
     assert "leaves out request_id" in warning
 
 
+@pytest.mark.provokes("pivot-without-lookup")
 @pytest.mark.slow
 def test_coordinator_logs_a_warning_once(tmp_path, caplog):
     timeouts_s = iter(range(10, 20))  # Each timeout makes the coordinator resolve the step again.
@@ -155,3 +173,16 @@ def test_coordinator_logs_a_warning_once(tmp_path, caplog):
         client.run(function())
 
     assert caplog.text.count("CreateCharge has neither a barrier nor a lookup") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.provokes("pivot-without-lookup")
+@pytest.mark.usefixtures("accept_warnings")
+def test_coordinator_accepts_the_warnings_in_its_settings(tmp_path, caplog):
+    service, function = function_of(lambda saga: saga.pivot(CreateCharge()))
+    settings = {"accept_warnings": "long-lock, pivot-without-lookup:function"}
+
+    with embedded_sync(f"sqlite:///{tmp_path}/sagas.db", services=[service, Charges()], settings=settings) as client:
+        client.run(function())
+
+    assert "check the declaration" not in caplog.text

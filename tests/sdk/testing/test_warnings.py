@@ -103,6 +103,7 @@ UNSERVED = {
 }
 
 
+@pytest.mark.provokes("unserved-call")
 @pytest.mark.parametrize("case", UNSERVED)
 def test_a_saga_that_embedded_mode_refuses_is_a_warning(caplog, case):
     (warning,) = warnings_of(caplog, {"a": [desk]}, UNSERVED[case]())
@@ -110,6 +111,7 @@ def test_a_saga_that_embedded_mode_refuses_is_a_warning(caplog, case):
     assert ("participant b is not in" if case == "participant" else "does not serve warnings.") in warning
 
 
+@pytest.mark.provokes("refused-registration")
 def test_a_participant_that_cannot_register_is_a_warning(caplog):
     (warning,) = warnings_of(caplog, {"a": [desk]}, settings={"payload_limit_bytes": 2_000})
     assert "could not register participant 'a': descriptors: has" in warning
@@ -123,11 +125,12 @@ def test_too_many_services_are_a_warning(caplog):
     assert "has 65 services; at most 64" in warning
 
 
+@pytest.mark.provokes("refused-settings")
 def test_invalid_settings_are_a_warning(caplog):
     (warning,) = warnings_of(caplog, {"a": [desk]}, settings={"abort_grace_s": 0})
     with pytest.raises(amends.EmbeddedError) as refusal:
         amends.embedded_address("sqlite:///unopened.db", settings={"abort_grace_s": 0})
-    assert warning.endswith(str(refusal.value))
+    assert warning.endswith(f"{refusal.value} [refused-settings]")
 
 
 def test_green_threads_are_a_warning(caplog, monkeypatch):

@@ -3,8 +3,10 @@
 import asyncio
 
 import pytest
+from typer.testing import CliRunner
 
 from amends import SagaClient
+from amends.cli.app import app
 from amends_coordinator.ledger.factory import upgrade
 from tests.support.release import migrate, python_path
 from tests.support.scenarios import races
@@ -160,6 +162,7 @@ async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_p
     assert not calls["stoppable"]
 
 
+@pytest.mark.provokes("replay-cancels-call")
 @pytest.mark.exhaustive
 async def test_check_names_a_saga_whose_pending_call_an_upgrade_would_withdraw(eighth_release, tmp_path):
     released = python_path(eighth_release)
@@ -176,7 +179,9 @@ async def test_check_names_a_saga_whose_pending_call_an_upgrade_would_withdraw(e
         await cancelled.signal("cancel", Note())
         await races.awaits_close(cancelled)
 
-        report = await races.check_against(node.address, exit_code=0)  # The cancellation may be deliberate.
+        result = await asyncio.to_thread(CliRunner().invoke, app, ["check", races.__name__, "--against", node.address])
 
+    report = result.output
+    assert result.exit_code == 0, report  # The cancellation may be deliberate.
     assert "cancelled: this code cancels the pending step 'first'" in " ".join(report.split())
     assert "without a problem: 2 of 2" in report

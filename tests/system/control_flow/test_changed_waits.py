@@ -232,6 +232,7 @@ saga.retriable("ship", work(Job("ship")))
 """
 
 
+@pytest.mark.provokes("changed-wait")
 async def test_check_warns_until_the_older_sagas_have_ended(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     url = f"sqlite:///{tmp_path}/ledger.db"

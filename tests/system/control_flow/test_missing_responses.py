@@ -102,6 +102,7 @@ def build(add_source, condition, **options):
     return saga
 
 
+@pytest.mark.provokes("missing-response")
 @pytest.mark.parametrize("case", UNINTENDED)
 @with_workshop
 async def test_step_that_runs_for_lack_of_a_response_gets_a_warning(rehearsal, case):
@@ -191,7 +192,7 @@ def test_check_warns_once_of_a_child(tmp_path, monkeypatch, missing_ok):
     assert check(module) == ((0, []) if missing_ok else (1, ["steps[1].action.saga.steps[2].when"]))
 
 
-def test_check_takes_an_option_for_json(tmp_path):
+def test_check_takes_an_option_or_an_accepted_code_for_json(tmp_path, monkeypatch):
     saga = Saga("s", input=Order)
     source = expiring_wait(saga)
     saga.read_only("reader", echo(saga.input), when=unnamed(source))
@@ -201,3 +202,8 @@ def test_check_takes_an_option_for_json(tmp_path):
     assert check(file) == (1, ["steps[1].when"])
     assert check(file, "--missing-ok", "s.source") == (1, ["steps[1].when"])
     assert check(file, "--missing-ok", "s.reader") == (0, [])
+
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "missing-response:source")
+    assert check(file) == (1, ["steps[1].when"])
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", '"missing-response:reader"')  # An env file may keep the quotes.
+    assert check(file) == (0, [])

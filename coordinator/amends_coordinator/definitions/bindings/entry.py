@@ -49,8 +49,6 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.payloads.completion import Gap
     from amends_coordinator.definitions.protobuf.schema import Schema
 
-DECLARE = "declare Saga(..., built_by=service)"
-
 
 @dataclass(frozen=True, slots=True)
 class _Read:
@@ -104,7 +102,8 @@ class EntryChecks:
         for gap, problem in self.problems(gaps):
             if gap.need is Need.TELL_ABSENCE:
                 raise PayloadError(problem, path=gap.place)
-            advice = f"Call builds({self._root.name}) on a function service of the saga, or {DECLARE}"
+            declare = "declare Saga(..., built_by=service)"
+            advice = f"Call builds({self._root.name}) on a function service of the saga, or {declare}"
             require_builder(message, gaps, gap.place, f"{problem}. {advice}")
 
         # Each run would call the constructor again, and get a later timestamp or refuse a date that has passed.

@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING
 from sqlalchemy import column, inspect, select, table, update
 from sqlalchemy.exc import DBAPIError
 
+from amends._shared.catalogue.entries.coordinator import SHARED_LEDGER_SCHEMA
 from amends_coordinator.ledger.sql.connection import DataRefusedError, LockWaitError, WriteConnection, startup_error
 from amends_coordinator.ledger.sql.membership import fence_incompatible
 from amends_coordinator.ledger.sql.schema import REVISION, VERSION_TABLE, compatibility, metadata
-from amends_coordinator.logger import get_logger
+from amends_coordinator.logger import get_logger, warn_at_start
 from amends_coordinator.ports.ledger import LedgerSchemaError, LedgerUnavailableError
 
 if TYPE_CHECKING:
@@ -153,11 +154,8 @@ def _migrate(connection: Connection, dialect: SqlDialect) -> None:
 
 def _warn_about_other_tables(dialect: SqlDialect, tables: set[str]) -> None:
     place = "set AMENDS_LEDGER_SCHEMA=amends_ledger" if dialect.shared else "use a file of its own"
-    _log.warning(
-        "the new ledger shares a schema with other tables, so Alembic's autogenerate would propose to drop it",
-        tables=sorted(tables)[:10],
-        repair=f"exclude the ledger's tables from your migrations, or drop them before the first saga and {place}",
-    )
+    event = "the new ledger shares a schema with other tables, so Alembic's autogenerate would propose to drop it"
+    warn_at_start(_log, event, SHARED_LEDGER_SCHEMA("", remedy=place), tables=sorted(tables)[:10])
 
 
 def _run_migrations(connection: Connection, legacy: str | None) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from itertools import count
 from amends._shared.catalogue.entries import KINDS
 from amends._shared.catalogue.entries.acceptance import UNKNOWN_WARNING_CODE
 from amends._shared.catalogue.kinds import WarningText
+from amends._shared.inputs import variable
 
 ACCEPT_VARIABLE = "AMENDS_ACCEPT_WARNINGS"
 REMEMBERED_WARNINGS = 10_000
@@ -96,7 +96,7 @@ def accept_warnings(*codes: str) -> None:
 
 def is_accepted(warning: WarningText) -> bool:
     """Whether a team has accepted this code everywhere, or at a name that is part of the warning's subject."""
-    from_environment = os.environ.get(ACCEPT_VARIABLE, "")
+    from_environment = variable(ACCEPT_VARIABLE)
     if warning.kind is not UNKNOWN_WARNING_CODE:
         _warn_of_unknown_codes(from_environment)
 

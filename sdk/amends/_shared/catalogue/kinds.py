@@ -63,3 +63,10 @@ class WarningText(str):
     def is_mistake(self) -> bool:
         """Whether it counts in `Rehearsal.warnings` and for `amends check --strict`. Otherwise it is a notice."""
         return self.kind.level is Level.MISTAKE
+
+    def within(self, owner: str, prefix: str = "") -> WarningText:
+        """Return a copy whose subject starts with `owner`, such as a field's step, and whose text with `prefix`."""
+        warning = WarningText(prefix + self)
+        warning.kind = self.kind
+        warning.subject = f"{owner}.{self.subject}" if self.subject else owner
+        return warning

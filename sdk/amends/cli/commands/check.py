@@ -15,6 +15,8 @@ import typer
 from amends._definition.payloads.declarations import payload_classes
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
+from amends._shared.catalogue.emitting import is_accepted
+from amends._shared.catalogue.entries.definitions import REPLAY_CANCELS_CALL
 from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, child_calls, is_reference
 from amends._shared.formats import some_of
 from amends._shared.inputs import clean
@@ -79,7 +81,9 @@ def check(  # noqa: PLR0913 - one argument for each option
     descriptors: Descriptors = None,
     proto: Protos = None,
     include: Includes = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Treat warnings as errors.")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Fail on a warning, unless it is a notice or accepted.")
+    ] = False,
     as_data: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     *,
     against: Against = None,
@@ -115,8 +119,7 @@ def check(  # noqa: PLR0913 - one argument for each option
     with nullcontext() if against is None else dry_import():  # A target's threads outlive its import.
         given = list(candidates(targets, described_types(descriptors, proto, include), services))
         results = _check_definitions(given, None if against is None else clean(against), missing_ok or ())
-        for saga_name in long_lock_ok or ():
-            results = [checked.accepting(f"--long-lock-ok {saga_name}") for checked in results]
+        results = [checked.without_accepted(long_lock_ok or ()) for checked in results]
         report: dict[str, object] = {"definitions": [as_json(checked) for checked in results]}
 
         findings = None
@@ -140,7 +143,8 @@ def check(  # noqa: PLR0913 - one argument for each option
     if any(checked.lacks_types and holds_json(checked.source) for checked in results):
         typer.echo("Types that a definition file doesn't carry come from --descriptors FILE or --proto FILE.", err=True)
 
-    has_errors = any(checked.faults or (strict and checked.warnings) for checked in results)
+    has_mistakes = any(warning.description.is_mistake for checked in results for warning in checked.warnings)
+    has_errors = any(checked.faults for checked in results) or (strict and has_mistakes)
     raise typer.Exit(1 if findings or has_errors else 0)
 
 
@@ -168,13 +172,13 @@ def _print_results(results: Sequence[Checked], notes: Sequence[str], findings: l
 
 
 def _with_condition_warnings(checked: Checked, missing_ok: Container[str]) -> Checked:
-    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.definitions.errors import DefinitionWarning
 
     if checked.definition is None or checked.faults:
         return checked
     # Several steps may call one child.
     paths = {text: path for path, text in condition_warnings(checked.definition, missing_ok)}
-    return checked.with_warnings(Violation(path, text) for text, path in paths.items())
+    return checked.with_warnings(DefinitionWarning(path, text) for text, path in paths.items())
 
 
 def _replay(
@@ -188,7 +192,9 @@ def _replay(
         is_warning = problem.startswith(CANCELS_PENDING_STEP)
         problems |= dict.fromkeys(saga_ids, "" if is_warning else problem)
         if is_warning:
-            notes.append(f"Warning: definition {name}, {', '.join(sorted(saga_ids))}: {problem}")
+            warning = REPLAY_CANCELS_CALL(name, problem=problem)
+            if not is_accepted(warning):
+                notes.append(f"Warning: definition {name}, {', '.join(sorted(saga_ids))}: {warning}")
         elif problem:
             description = f"definition {name}, {some_of(sorted(saga_ids), 10) or 'all sagas'}: {problem}"
             findings.append(

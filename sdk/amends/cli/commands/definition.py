@@ -14,6 +14,8 @@ from rich.text import Text
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.definitions import UNBUILT_CHILD_INPUT
 from amends._shared.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.formats import LONGEST_NAME, cut, instant
 from amends.cli.commands.check import Targets, checked_definition, checked_together
@@ -52,7 +54,8 @@ def apply(
     _reject_duplicate_names(results)
     for checked in results:
         for fault in checked.unbuilt:
-            typer.echo(f"warning: {cut(fault.description, LONGEST_SENTENCE)}", err=True)
+            warning = UNBUILT_CHILD_INPUT(checked.name, problem=cut(fault.description, LONGEST_SENTENCE))
+            emit(warning, log=lambda text: typer.echo(f"warning: {text}", err=True), repeat=True)
     asyncio.run(_register(results, coordinator))
 
 

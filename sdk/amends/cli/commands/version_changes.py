@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from amends._shared.catalogue.entries.definitions import CHANGED_LOCKS, CHANGED_WAIT
 from amends._shared.child_sagas import descendants
 from amends._shared.formats import some_of
 from amends.cli.connection import connect
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from amends._operator.connection import Connection
     from amends.cli.render.check_report import Checked
     from amends.v1.saga_definition_pb2 import SagaDefinition
-    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.definitions.errors import DefinitionWarning
 
 UNFINISHED = (Saga.STATE_RUNNING, Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATION_FAILED)
 
@@ -34,7 +35,7 @@ async def with_version_warnings(definitions: Sequence[Checked], address: str) ->
             if family and family[0].function and latest[checked.name] is not checked:
                 family = ()  # The function is kept only for its running sagas.
 
-            added: list[Violation] = []
+            added: list[DefinitionWarning] = []
             for new in {member.version: member for member in family}.values():
                 async for old in _running_versions(api, new, stored):
                     added += _warnings(old, new)
@@ -67,24 +68,16 @@ async def _running_versions(
             yield response.definition
 
 
-def _warnings(old: SagaDefinition, new: SagaDefinition) -> Iterator[Violation]:
+def _warnings(old: SagaDefinition, new: SagaDefinition) -> Iterator[DefinitionWarning]:
     # Imported here, so that other commands start without loading the coordinator.
-    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.definitions.errors import DefinitionWarning
     from amends_coordinator.definitions.explain import explain
     from amends_coordinator.definitions.versions.signal_changes import signal_changes
 
-    subject = f"compared with version {old.version} of {old.name}, this one"
     if (old.locks or new.locks) and (change := _lock_change(explain(old).locks, explain(new).locks)):
-        risk = "A saga ignores the locks that its own version lacks, so sagas of the two versions may overlap"
-        yield Violation("locks", f"{subject} {change}. {risk}")
-
+        yield DefinitionWarning("locks", CHANGED_LOCKS(old.name, version=old.version, change=change))
     for change in signal_changes(old, new):
-        cure = (
-            "A running saga keeps its version, and may refuse or misread a new sender's signal. Keep the old sender's"
-            f' code for each saga whose definition_version is "{old.version}", until those sagas have ended.'
-            " If old and new code overlap, deploy that sender before this definition"
-        )
-        yield Violation("signals", f"{subject} {change}. {cure}")
+        yield DefinitionWarning("signals", CHANGED_WAIT(old.name, version=old.version, change=change))
 
 
 async def _has_unfinished_sagas(api: Connection, definition: SagaDefinition) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 from typing import Any as Json
@@ -11,12 +11,14 @@ from typing import Any as Json
 from rich.console import Console
 from rich.text import Text
 
+from amends._shared.catalogue.emitting import is_accepted
+from amends._shared.catalogue.entries.definitions import LONG_LOCK
 from amends._shared.formats import cut
 from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
 
 if TYPE_CHECKING:
     from amends.v1.saga_definition_pb2 import SagaDefinition
-    from amends_coordinator.definitions.errors import Violation
+    from amends_coordinator.definitions.errors import DefinitionWarning, Violation
     from amends_coordinator.definitions.explain import CallExplanation, Explanation, StepExplanation
 
 LONGEST_SENTENCE = 1_000
@@ -46,7 +48,7 @@ class Checked:
         return self.explanation.version if self.explanation is not None else ""
 
     @property
-    def warnings(self) -> tuple[Violation, ...]:
+    def warnings(self) -> tuple[DefinitionWarning, ...]:
         """The warnings about a valid definition."""
         return self.explanation.warnings if self.explanation is not None else ()
 
@@ -55,17 +57,23 @@ class Checked:
         """Whether the definition is invalid and carries no descriptors."""
         return bool(self.faults) and self.definition is not None and not self.definition.descriptors.file
 
-    def with_warnings(self, added: Iterable[Violation]) -> Checked:
+    def with_warnings(self, added: Iterable[DefinitionWarning]) -> Checked:
         """Return a copy with more warnings. An invalid definition gets none."""
         if self.explanation is None:
             return self
         return replace(self, explanation=replace(self.explanation, warnings=(*self.warnings, *added)))
 
-    def accepting(self, option: str) -> Checked:
-        """Return a copy without the warnings that end by offering this command-line option."""
+    def without_accepted(self, long_lock_ok: Container[str]) -> Checked:
+        """Return a copy without the accepted warnings. `long_lock_ok` names the sagas that may hold a lock for long."""
         if self.explanation is None:
             return self
-        warnings = tuple(warning for warning in self.warnings if not warning.description.endswith(option))
+
+        def is_reported(warning: DefinitionWarning) -> bool:
+            text = warning.description
+            is_intended_lock = text.kind is LONG_LOCK and text.subject in long_lock_ok
+            return not (is_intended_lock or is_accepted(text))
+
+        warnings = tuple(filter(is_reported, self.warnings))
         return replace(self, explanation=replace(self.explanation, warnings=warnings))
 
     def step_at(self, path: str) -> str:
@@ -87,18 +95,18 @@ def as_json(checked: Checked) -> dict[str, Json]:
     result: dict[str, Json] = {
         "source": checked.source,
         "name": checked.name,
-        "faults": _listed(checked, checked.faults),
+        "faults": [_as_json(checked, fault) for fault in checked.faults],
     }
     if checked.explanation is not None:
         result |= asdict(checked.explanation)
-        result["warnings"] = _listed(checked, checked.warnings)
+        result["warnings"] = [
+            _as_json(checked, warning) | {"code": warning.description.code} for warning in checked.warnings
+        ]
     return result
 
 
-def _listed(checked: Checked, faults: tuple[Violation, ...]) -> list[dict[str, str]]:
-    return [
-        {"path": fault.path, "step": checked.step_at(fault.path), "description": fault.description} for fault in faults
-    ]
+def _as_json(checked: Checked, fault: Violation) -> dict[str, str]:
+    return {"path": fault.path, "step": checked.step_at(fault.path), "description": str(fault.description)}
 
 
 def print_report(results: Sequence[Checked], output: Console) -> None:

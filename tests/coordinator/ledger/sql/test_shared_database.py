@@ -92,6 +92,7 @@ async def test_application_version_table_is_ignored(url, revision):
     assert execute(url, "SELECT * FROM alembic_version") == [revision]
 
 
+@pytest.mark.provokes("shared-ledger-schema")
 def test_new_ledger_among_other_tables_is_reported_once(url, caplog):
     execute(url, "CREATE TABLE customer (name text)")
 

@@ -400,7 +400,7 @@ def test_response_that_cannot_be_encoded_names_its_field():
     assert recorder.calls[-1] == ("undo pay", Plain(1), None)
 
 
-@pytest.mark.parametrize("checked_first", [False, True])
+@pytest.mark.parametrize("checked_first", [pytest.param(False, marks=pytest.mark.provokes("unvalidated-json")), True])
 def test_check_warns_if_json_would_bypass_a_dataclass_validator(checked_first):
     recorder = RecordingService()
     saga = Saga("dated", input=Dated)

@@ -249,6 +249,7 @@ def test_nested_literal_lists_count_against_the_limit_on_descendants():
     assert "183 items, and step each takes at most 182" in warning
 
 
+@pytest.mark.provokes("always-fails")
 def test_a_required_field_that_a_compensating_child_lacks_is_reported():
     """Only a definition that the SDK did not build can leave it out."""
     definition = undone_by(refund()(name="a", account="a")).definition()
@@ -263,6 +264,7 @@ def test_the_size_limits_follow_the_settings(monkeypatch):
     assert warnings_of(sends(1 << 20)) == []
 
 
+@pytest.mark.provokes("large-definition")
 def test_a_definition_that_cannot_be_registered_is_reported():
     (fault,) = checked_definition(sends(3_000_000).definition(), "").faults
     assert "without descriptors; at most 3000000" in fault.description

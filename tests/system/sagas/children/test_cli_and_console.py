@@ -187,6 +187,7 @@ tagged = Saga("tagged", input=Parcel)
 tagged.pivot("tag", tagging.bind(Tagged)(sku=tagged.input.sku))
 
 
+@pytest.mark.provokes("unbuilt-child-input")
 async def test_a_child_that_no_service_can_build_fails_the_check_but_is_applied(address):
     """Earlier releases applied such a parent, and its sagas may never reach the child."""
     assert "built_by=" in await cli("check", f"{__name__}:tagged", exit_code=1)

@@ -81,12 +81,14 @@ async def test_rerun_commits_once_each_step_with_an_effect_is_claimed(client, st
         client.open("s", resume="re-run")
 
 
+@pytest.mark.provokes("unclaimed-steps")
 @with_store
 async def test_plain_resume_with_an_unclaimed_step_commits_as_unproven(client, store, caplog):
     await first_run(client, "tea", "cup", "lid")
 
     for resume in (True, "rerun"):  # the rerun finds the saga committed
         caplog.clear()
+        store.rehearsal.warnings.clear()  # A rehearsal reports each warning once.
         async with client.open("s", resume=resume) as saga:
             await saga.call("pot", take, Item("pot"))
             saga.keep("lid")

@@ -84,6 +84,7 @@ long_lock = sleeper(2 * DAY, locked=True)
 long_lock_parent = parent_of(long_lock)
 
 
+@pytest.mark.provokes("long-lock")
 @pytest.mark.parametrize(
     ("target", "accepted", "exit_code"),
     [("long_lock", "sleeper", 0), ("long_lock", "sleep", 1), ("long_lock_parent", "sleeper", 0)],

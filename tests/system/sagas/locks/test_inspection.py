@@ -238,6 +238,7 @@ saga.wait_for("go", Job)
 LOCK = 'saga.lock("account", saga.input.account)'
 
 
+@pytest.mark.provokes("changed-locks")
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("old_lock", "kind", "lock", "change"),

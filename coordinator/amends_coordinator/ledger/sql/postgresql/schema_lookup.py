@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import func, literal_column, select, table, text
 
-from amends_coordinator.logger import get_logger
+from amends._shared.catalogue.entries.coordinator import OTHER_LEDGERS
+from amends_coordinator.logger import get_logger, warn_at_start
 from amends_coordinator.ports.ledger import LedgerSchemaError
 from amends_coordinator.ports.ledger.cluster import EMBEDDED_NAME, Application
 
@@ -209,7 +210,8 @@ def _choose(view: _View) -> str:
 
     if view.histories and chosen not in view.histories:
         others = list(view.histories)[:10]
-        _log.warning("the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one", schemas=others)
+        event = "the database has other ledgers; set AMENDS_LEDGER_SCHEMA to use one"
+        warn_at_start(_log, event, OTHER_LEDGERS(chosen), schemas=others)
     return chosen
 
 

@@ -1,1 +1,106 @@
-"""Clients and the coordinator."""
+"""Clients and the coordinator.
+
+The coordinator puts the text of its warnings in one field of a [log event](log-events.md). An embedded coordinator logs
+them all to `amends.coordinator`.
+"""
+
+from amends._shared.catalogue.kinds import Level, WarningKind
+
+UNCLAIMED_STEPS = WarningKind(
+    "unclaimed-steps",
+    Level.MISTAKE,
+    "amends.client",
+    "a saga commits steps that this run never requested or awaited: {steps};"
+    ' claim them with saga.keep(), or roll back with resume="rerun"',
+    "A resumed client-driven saga keeps the effects of an earlier run that this run knows nothing about. The client"
+    " logs each such saga, and its outcome is `unproven`.",
+)
+DROPPED_SIGNAL = WarningKind(
+    "dropped-signal",
+    Level.NOTICE,
+    "amends.client",
+    "a saga already has an equal signal {signal!r}, and dropped this one as a repeat."
+    " If that signal can happen more than once, pass event_id= every time, including the first",
+    "Without an id, a second event looks the same as a redelivery, or as the client's own retry after a lost response."
+    " The client logs each such signal, if it was given a `Signal` or no value.",
+)
+UNSERVED_CALL = WarningKind(
+    "unserved-call",
+    Level.MISTAKE,
+    "amends.testing",
+    "embedded mode would refuse saga {name!r}: {problem}",
+    "No participant of the rehearsal serves a step, a `built_by` service or a `participant=`. That counts even in a"
+    " child, or on a path that does not run. Add the service to the rehearsal.",
+)
+REFUSED_REGISTRATION = WarningKind(
+    "refused-registration",
+    Level.MISTAKE,
+    "amends.testing",
+    "a ParticipantServer could not register participant {subject!r}: {problem}",
+    "A participant of the rehearsal exceeds a [limit](limits.md) on its services or descriptors. Split it up.",
+)
+REFUSED_SETTINGS = WarningKind(
+    "refused-settings",
+    Level.MISTAKE,
+    "amends.testing",
+    "embedded mode would refuse these settings: {problem}",
+    "The rehearsal's `settings=` has a name or a value that is not a valid [setting](settings.md) of an embedded"
+    " coordinator.",
+)
+
+# A log event says what has happened, so each of these texts has only the cause or the cure.
+MISSPELT_SETTING = WarningKind(
+    "misspelt-setting",
+    Level.NOTICE,
+    "amends.node",
+    "rename it to {setting}",
+    "The coordinator ignores an `AMENDS_*` variable whose name is close to that of a setting. To accept one variable,"
+    " put its name after the colon.",
+)
+IGNORED_OTEL_VARIABLE = WarningKind(
+    "ignored-otel-variable",
+    Level.NOTICE,
+    "amends.node",
+    "{problem}",
+    "An `OTEL_*` variable has a value that the coordinator does not [support](telemetry.md#opentelemetry-variables).",
+)
+BREAKPOINTS_ON = WarningKind(
+    "breakpoints-on",
+    Level.NOTICE,
+    "amends.node",
+    "remove --breakpoints, AMENDS_BREAKPOINTS or the setting breakpoints",
+    "With the setting `breakpoints`, a step or a saga function that hangs holds its saga for an hour. Never use it in"
+    " production.",
+)
+UNNAMED_LEDGER = WarningKind(
+    "unnamed-ledger",
+    Level.NOTICE,
+    "amends.node",
+    "when every saga has ended, stop all workers and set AMENDS_LEDGER_NAME={subject};"
+    " to keep the present keys, set it to {default}",
+    "An embedded application got its `name=` after its ledger was first used. That name is not part of the ledger's"
+    " idempotency keys, so another application may send a participant the same keys.",
+)
+ADOPTED_LEDGER_NAME = WarningKind(
+    "adopted-ledger-name",
+    Level.NOTICE,
+    "amends.node",
+    "set AMENDS_LEDGER_NAME={subject}, or the name is lost at a start without sagas or peers",
+    "The node has no `AMENDS_LEDGER_NAME`, so it took the name of a running node or of unfinished sagas. A start that"
+    " finds neither uses `default`, which changes every idempotency key.",
+)
+SHARED_LEDGER_SCHEMA = WarningKind(
+    "shared-ledger-schema",
+    Level.NOTICE,
+    "amends_coordinator.ledger.sql.migrate",
+    "exclude the ledger's tables from your migrations, or drop them before the first saga and {remedy}",
+    "A new ledger was created beside other tables, so your own Alembic autogenerate would propose to drop it.",
+)
+OTHER_LEDGERS = WarningKind(
+    "other-ledgers",
+    Level.NOTICE,
+    "amends_coordinator.ledger.sql.postgresql.schema_lookup",
+    "if this application has used one of them, name its schema",
+    "amends found no ledger of this application, and creates one, although the PostgreSQL database has others. If one"
+    " of those holds your sagas, set `AMENDS_LEDGER_SCHEMA` to its schema.",
+)

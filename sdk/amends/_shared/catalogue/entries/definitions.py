@@ -1,1 +1,169 @@
-"""Saga definitions."""
+"""Saga definitions.
+
+`amends check` finds these in a declared saga. The steps of a saga function or a client-driven saga exist only at run
+time, so the coordinator logs their warnings to `amends.api`, as the event `check the declaration of a step`.
+"""
+
+from amends._shared.catalogue.kinds import Level, WarningKind
+
+NO_DEDUPLICATION = WarningKind(
+    "no-deduplication",
+    Level.MISTAKE,
+    "amends.api",
+    "{method} does not deduplicate calls, so a retry may apply its effect twice;"
+    " make it run once per idempotency-key (GUARANTEE_KEY)",
+    "A retried action or compensation has `Guarantee.NONE`. If the API cannot deduplicate the action, pass"
+    " `at_most_once=True`, so that it is never sent twice.",
+)
+PIVOT_WITHOUT_LOOKUP = WarningKind(
+    "pivot-without-lookup",
+    Level.MISTAKE,
+    "amends.api",
+    "{method} has neither a barrier nor a lookup, so an operator must resolve an unknown outcome; give it one of them",
+    "If the pivot calls an API, give it a lookup, which is `@step.lookup` in Python. If it changes your database, serve"
+    " it with the barrier: `@service.transaction`, or `GUARANTEE_BARRIER` in a proto. In a saga function or a"
+    " client-driven saga, a pivot written in Python gets this warning only if it declares a guarantee or an idempotency"
+    " window.",
+)
+COMPENSATION_NEEDS_RESPONSE = WarningKind(
+    "compensation-needs-response",
+    Level.MISTAKE,
+    "amends.api",
+    "if {method} does not respond, an operator must resolve it: the compensation needs its response;"
+    " bind a request field or saga.action_key instead, set by_key, or use the barrier",
+    "After a lost reply, nothing tells the compensation what to undo, so the saga opens a dead letter.",
+)
+SHORT_IDEMPOTENCY_WINDOW = WarningKind(
+    "short-idempotency-window",
+    Level.MISTAKE,
+    "amends.api",
+    "{method} forgets a key after {window}, but {need}; keep keys for longer, or shorten that time",
+    "The `idempotency_window` is shorter than the call's retries, or than the saga's timeout if the compensation finds"
+    " the action by its key. Accept it if the compensation can find the action in another way, as by its metadata.",
+)
+COPIED_IDEMPOTENCY_KEY = WarningKind(
+    "copied-idempotency-key",
+    Level.MISTAKE,
+    "amends.api",
+    "{subject} copies the action's idempotency key, so a service that deduplicates across methods will skip {undo};"
+    " write {undo}({subject}=saga.{key}) to give it its own key, or {undo}({subject}=saga.action_{key}) if it must"
+    " identify the action",
+    "The compensation takes the key from the action's request, or from a response that echoes it.",
+)
+INHERITED_REQUEST_ID = WarningKind(
+    "inherited-request-id",
+    Level.MISTAKE,
+    "amends.api",
+    "the compensation {undo} leaves out {subject}, so it inherits the action's value, and a service that deduplicates"
+    " across methods will skip it; pass its own {subject}, or pass the action's if it must identify the action",
+    "amends recognises a request id by its name, such as `request_id` or `client_token`. A compensation that has no"
+    " other field gets no warning.",
+)
+INHERITED_FIELD = WarningKind(
+    "inherited-field",
+    Level.MISTAKE,
+    "amends.api",
+    "the compensation {undo} leaves out {subject}, so it inherits the action's value;"
+    ' pass {subject} explicitly, with its empty value (such as 0 or "") to leave it unset',
+    "The compensation repeats another field of the action's request, so its author probably does not expect it to"
+    " [inherit the rest](definitions.md#compensations). `Put(key=key, value=old)` gets this warning about the action's"
+    " `lease`. `Put(value=old)` inherits on purpose, and gets none.",
+)
+UNFINISHED_OPERATION = WarningKind(
+    "unfinished-operation",
+    Level.MISTAKE,
+    "amends.api",
+    "{method} returns google.longrunning.Operation, which counts as success even if it is unfinished or holds an error;"
+    " call a method that waits for the result{remedy}",
+    "The saga goes on while the operation may still fail. In a saga function or a client-driven saga, amends cannot see"
+    " your polling loop, so it takes an action's `rejected_if=` as the sign that you have one.",
+)
+UNCHECKED_OPERATION = WarningKind(
+    "unchecked-operation",
+    Level.MISTAKE,
+    "amends.api",
+    "a failed operation counts as success; add rejected_if=lambda op: is_set(op.error)",
+    "A poll step waits until a `google.longrunning.Operation` is done, but a failed operation is done too.",
+)
+MISSING_RESPONSE = WarningKind(
+    "missing-response",
+    Level.MISTAKE,
+    "",
+    "step {subject} also runs if {source} {cause}, because its negated condition is true without a response;"
+    " test a positive field of {source}'s response, or write not_(..., missing_ok=True)",
+    "Every test of a step without a response is false, so `not_(charge.response.paid)` is true. Test a positive field,"
+    " such as `declined`. For a JSON definition, `amends check --missing-ok SAGA.STEP` does what `missing_ok=True`"
+    " does. Neither changes the version.",
+)
+UNVALIDATED_JSON = WarningKind(
+    "unvalidated-json",
+    Level.MISTAKE,
+    "",
+    "the saga reads {fields}, but no validator checks a payload that is sent as JSON;"
+    " declare Saga(..., built_by=service)",
+    "The coordinator cannot run the validators of an input's or a signal's Python class. With `built_by=`, that service"
+    " runs them.",
+)
+LONG_LOCK = WarningKind(
+    "long-lock",
+    Level.MISTAKE,
+    "",
+    "the saga holds its locks through the sleep {sleep}, which may last over a day;"
+    " move the locks and the steps that need them into a child saga",
+    "Other sagas wait for the lock during the whole sleep. A saga whose `lock_timeout` is zero gets no warning, because"
+    " it turns them away. `amends check --long-lock-ok SAGA` also accepts this warning.",
+)
+ALWAYS_FAILS = WarningKind(
+    "always-fails",
+    Level.MISTAKE,
+    "",
+    "this fails whenever a saga reaches it: {error}",
+    "The coordinator would refuse a request, a sleep or a child that the definition builds from literals. For the"
+    " [size limits](limits.md), `amends check` reads `AMENDS_PAYLOAD_LIMIT_BYTES` and `AMENDS_SAGA_LIMIT_BYTES`, as a"
+    " coordinator does.",
+)
+LARGE_DEFINITION = WarningKind(
+    "large-definition",
+    Level.MISTAKE,
+    "",
+    "it has {size_bytes} bytes, and a request may have {limit_bytes}; raise AMENDS_PAYLOAD_LIMIT_BYTES",
+    "The definition and its descriptors are too large to register. Give `amends check` the same"
+    " `AMENDS_PAYLOAD_LIMIT_BYTES` as the coordinator.",
+)
+UNBUILT_CHILD_INPUT = WarningKind(
+    "unbuilt-child-input",
+    Level.NOTICE,
+    "",
+    "{problem}",
+    "No service is known to construct a child's input class, so the child could never start. Declare the child with"
+    " `built_by=`. `amends definition apply` warns of this and registers the saga, but for `amends check` it is an"
+    " error, which you cannot accept.",
+)
+CHANGED_LOCKS = WarningKind(
+    "changed-locks",
+    Level.MISTAKE,
+    "",
+    "compared with version {version} of {subject}, this one {change}."
+    " A saga ignores the locks that its own version lacks, so sagas of the two versions may overlap",
+    "`amends check --against` compares a saga with the version that it replaces, and with each version that has"
+    " unfinished sagas. If an overlap would do harm, let the older sagas end before you start new ones.",
+)
+CHANGED_WAIT = WarningKind(
+    "changed-wait",
+    Level.MISTAKE,
+    "",
+    "compared with version {version} of {subject}, this one {change}."
+    " A running saga may refuse or misread a new sender's signal."
+    ' Keep the old sender\'s code for each saga whose definition_version is "{version}"',
+    "A running saga keeps its version, so it needs the old signals until it has ended. If old and new code overlap,"
+    " deploy a sender that serves both before the new definition. [Changed waits](operations.md#changed-waits) lists"
+    " the differences that `amends check --against` finds.",
+)
+REPLAY_CANCELS_CALL = WarningKind(
+    "replay-cancels-call",
+    Level.NOTICE,
+    "",
+    "{problem}",
+    "When `amends check --against` replays a running saga, the new code cancels a pending `call` whose effect would"
+    " stay. If the call must run, wait until it has ended or, after the pivot, use `retriable`.",
+)
