@@ -13,6 +13,7 @@ def main():
     parser = argparse.ArgumentParser(prog="make differential", description=__doc__)
     parser.add_argument("--cases", type=int, default=5000, help="cases of declared sagas (default: 5000)")
     parser.add_argument("--signatures", type=int, default=1000, help="cases of saga functions (default: 1000)")
+    parser.add_argument("--statuses", type=int, default=1000, help="cases of typed statuses (default: 1000)")
     parser.add_argument("--seed", type=int, default=0, help="selects the programs (default: 0)")
     parser.add_argument("--replay", metavar="TOKEN", help="run the program that a mismatch printed")
     parser.add_argument("--no-shrink", action="store_true", help="print the first mismatch as it was drawn")
@@ -26,7 +27,8 @@ def main():
         if options.replay:
             replay(options.replay, tally)
         else:
-            for form, cases in (("declared", options.cases), ("signatures", options.signatures)):
+            counts = {"declared": options.cases, "signatures": options.signatures, "statuses": options.statuses}
+            for form, cases in counts.items():
                 search(tally, cases=tally.cases + cases, seed=options.seed, shrink=not options.no_shrink, form=form)
     except MismatchError as error:
         lines.append(str(error))

@@ -20,8 +20,13 @@ from tests.verification.differential.function_runner import check_functions
 from tests.verification.differential.programs import Dice, draw_program
 from tests.verification.differential.runner import Verdict, check_program
 from tests.verification.differential.signatures import draw_functions
+from tests.verification.differential.statuses import check_statuses, draw_statuses
 
-FORMS = {"declared": (draw_program, check_program), "signatures": (draw_functions, check_functions)}
+FORMS = {
+    "declared": (draw_program, check_program),
+    "signatures": (draw_functions, check_functions),
+    "statuses": (draw_statuses, check_statuses),
+}
 """How each form of program is drawn and checked."""
 PROGRAMS_PER_SEED = 150
 SHRINK_LIMIT_S = 60

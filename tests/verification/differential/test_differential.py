@@ -63,6 +63,14 @@ def test_swapped_arguments_are_reported_and_replay(monkeypatch):
     assert tally.cases > tally.mismatches == 0
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("cases", [120, pytest.param(800, marks=pytest.mark.exhaustive)])
+def test_generated_statuses_agree_with_plain_python(cases):
+    search(tally := Tally(), cases=cases, seed=1, shrink=False, form="statuses")
+    assert tally.cases >= cases > tally.refused * 2
+
+
 def test_generator_has_every_supported_scalar_type():
     assert {each.__name__ for each in BUILTIN} <= SCALARS.keys()
 

@@ -16,11 +16,13 @@ from amends._definition.payloads import from_message, message_class
 from amends._definition.payloads.json_checks import InvalidFieldError, WrittenFloat, check_json, check_value
 from amends._definition.payloads.public_json import inner_messages
 from amends._shared.payloads.json import escaped
-from amends._shared.payloads.marks import add_marks
+from amends._shared.payloads.marks import add_marks, python_messages
 from amends._shared.payloads.reading import has_value
 from amends._shared.payloads.rules import (
     BOX,
     BOX_KEY,
+    DATACLASS,
+    MODEL,
     TUPLE,
     UNION,
     field_rule,
@@ -55,6 +57,11 @@ def from_public_json(kind: type[T], text: str) -> T:
 
     ParseDict(fields, message, ignore_unknown_fields=True)
     mark_nulls(fields, message)
+
+    # The writer has built the object in Python. A validator that changes a field must not change it a second time.
+    for _, inner in python_messages(message):
+        if payload_form(inner.DESCRIPTOR) in (DATACLASS, MODEL):
+            add_marks(inner, PayloadMarks(validated=True))
     return from_message(kind, message)
 
 

@@ -257,6 +257,9 @@ class KeyedDict(PayloadClass):
     def validate(self, values: Values) -> object:
         return self.arguments(values)
 
+    def restore(self, values: Values, given: Collection[str]) -> object:
+        return {name: value for name, value in values.items() if value is not NO_KEY}
+
 
 class Box(PayloadClass):
     """Holds a collection or an optional value where protobuf allows only a single one."""

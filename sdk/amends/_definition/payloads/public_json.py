@@ -27,7 +27,7 @@ from amends._shared.payloads.rules import (
     value_field,
 )
 from amends.errors import DefinitionError
-from amends.v1.annotations_pb2 import PayloadField
+from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,6 +66,8 @@ def natural_json(value: Json, message: Json) -> Json:
     for field in message.DESCRIPTOR.fields:
         for holder, place, inner in inner_messages(value, field.json_name, message, field):
             holder[place] = natural_json(holder[place], inner)
+        if field.json_name in value and (field_rule(field) or PayloadField()).value.format == PayloadValue.FORMAT_JSON:
+            value[field.json_name] = json.loads(json.dumps(value[field.json_name]), parse_float=_json_number)
         if form != UNION and not has_value(message, field):
             _add_absent(value, field, marks)
 
@@ -74,6 +76,12 @@ def natural_json(value: Json, message: Json) -> Json:
     if form == TUPLE:
         return [value.get(field.json_name) for field in message.DESCRIPTOR.fields]
     return value
+
+
+def _json_number(text: str) -> float:
+    """A JSON field stores the integer 1 as a double, which ProtoJSON prints as 1.0. A whole float has a tag instead."""
+    number = float(text)
+    return int(number) if number.is_integer() else number
 
 
 def _add_absent(value: Json, field: FieldDescriptor, marks: PayloadMarks | None) -> None:
