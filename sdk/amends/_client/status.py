@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Any, Generic, Literal, TypeVar, cast
 
 from amends._definition.payloads import message_class
 from amends._definition.payloads.class_json import from_public_json
 from amends._definition.steps import Step
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.functions import STATUS_UNREADABLE
 from amends.errors import DefinitionError
 from amends.v1.saga_pb2 import Saga
 
@@ -67,12 +67,5 @@ def _read(kind: type[T], text: str) -> T | None:
     try:
         return from_public_json(kind, text)
     except Exception:  # noqa: BLE001 - the parser and the class's validators raise many kinds
-        _warn_of_misfit(getattr(kind, "__qualname__", str(kind)))
+        emit(STATUS_UNREADABLE(getattr(kind, "__qualname__", str(kind))))
         return None
-
-
-@lru_cache(maxsize=256)
-def _warn_of_misfit(name: str) -> None:
-    logging.getLogger("amends.client").warning(
-        "a status or a report does not fit %s, so it counts as None. This is logged once", name
-    )

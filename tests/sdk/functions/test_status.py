@@ -202,6 +202,20 @@ async def test_status_at_the_limit_is_whole(shop):
         assert await handle.status(Phase) == SagaStatus("running", largest)
 
 
+@pytest.mark.provokes("status-cut")
+@on_virtual_time
+async def test_cut_text_is_logged_once_and_is_no_mistake(shop, caplog):
+    async with shop.started(waiting_with(shop, "é" * 129, "x" * 257)) as handle:
+        await at(30)
+        status = await handle.status()
+        await handle.signal("go", Event("1"))
+        await at(60)
+
+    assert status.value == "é" * 128
+    assert caplog.text.count("[status-cut]") == 1
+    assert not shop.rehearsal.warnings
+
+
 @on_virtual_time
 async def test_unknown_saga_and_unsupported_class_are_errors(shop):
     async with shop.started(waiting_with(shop)):
@@ -267,5 +281,9 @@ def test_fields_match_by_name(kind, text, value):
         (int, '{"percent": "40"}'),
     ],
 )
-def test_value_that_does_not_fit_is_none(kind, text):
-    assert report_as(kind, text) is None
+@pytest.mark.provokes("status-unreadable")
+def test_value_that_does_not_fit_is_none_and_is_logged_once(kind, text, caplog):
+    values = [report_as(kind, text) for _ in range(2)]
+
+    assert values == [None, None]
+    assert caplog.text.count("[status-unreadable]") == 1
