@@ -102,6 +102,16 @@ async def test_a_starter_cannot_drive_a_function_and_gets_only_its_output_unmask
         assert b"canary" not in (await handle.get()).SerializeToString()
 
 
+async def test_a_status_is_read_only_with_a_grant_for_its_definition(site):
+    async with started(site) as handle, site.client("other-initiator") as stranger:
+        status = await handle.status()
+
+        with pytest.raises(PermissionDeniedError):
+            await stranger.handle(keep, "s").status()
+
+    assert status.state == "running"
+
+
 async def test_a_history_is_masked_unless_its_disclosure_is_audited(site):
     async def is_masked(token, driver=0, **options):
         async with site.channel(token, **options) as channel:

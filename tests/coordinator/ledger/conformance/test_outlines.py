@@ -6,7 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.client import TEMPLATE_NAME, AddedStep, ClientPlan, ClientSession, StepRole
+from amends_coordinator.core.model.reports import Progress
 from amends_coordinator.core.model.saga import NO_INTENTS, IndexedIntents
+from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ports.ledger import Write
 from amends_coordinator.sizes import INLINE_BYTES, SMALL_SAGA_BYTES
 from tests.support.ledger.commands import cause, entry, letter
@@ -47,6 +49,18 @@ async def test_outline_omits_the_payloads_of_large_rows(ledger, method):
     whole = await ledger.load("s")
     assert whole.omitted_bytes == 0
     assert [*whole.saga.intents] == [answered, pending, small]
+
+
+async def test_open_calls_come_with_their_reports(ledger):
+    done = replace(intent("reserve"), state=IntentState.SUCCEEDED)
+    pending = replace(intent("authorize"), progress=Progress(text='"halfway"'))
+    parked = replace(intent("ship"), state=IntentState.PARKED)
+    await ledger.start(new(replace(saga("s"), intents=IndexedIntents.of([done, pending, parked]))))
+
+    found = await ledger.load_open_calls("s")
+
+    assert [call for call in found.saga.intents if call != done] == [pending, parked]
+    assert await ledger.load_open_calls("missing") is None
 
 
 def client_plan_of(definition):

@@ -55,7 +55,8 @@ def _compensations(before, event, after):
         if before.saga.intent(name, UNDO):
             continue
         if has_happened(action):
-            if getattr(event, "request", None) != Compensate(before.live_run, name):
+            request = getattr(event, "request", None)
+            if not (isinstance(request, Compensate) and (request.driver, request.step) == (before.live_run, name)):
                 yield f"S6: {name} is compensated although the function has not asked for that"
         elif saga.plan.added[name].role != "TRY_UNPROVEN" and not (
             step.handles_failure and step.guarantee == "BARRIER"
