@@ -235,6 +235,10 @@ bench-waits: $(VENV)/.ready ## Measure 100,000 sleeping saga functions, and loop
 bench-outage: $(VENV)/.ready ## Measure sagas whose vendor is down, and an unrelated saga (12 minutes; ARGS="--cases hang 3000")
 	@$(RUN)/python -m benchmarks.bench_outage $(ARGS)
 
+.PHONY: bench-status
+bench-status: $(VENV)/.ready ## Measure a poll of a status at 10 and 1,000 steps (1 minute)
+	@$(RUN)/python -m benchmarks.bench_status $(ARGS)
+
 .PHONY: bench-reports
 bench-reports: $(VENV)/.ready ## Measure the ledger's writes and the CPU time for up to 1,000 long steps that report (4 minutes)
 	@$(RUN)/python -m benchmarks.bench_reports $(ARGS)

@@ -101,6 +101,7 @@ ROWS = (
         f"{long_steps.PROGRESS_LIMIT_BYTES:,} and {long_steps.CHECKPOINT_LIMIT_BYTES} bytes",
         "`report` raises `DefinitionError`",
     ),
+    ("A typed status, as JSON", f"{long_steps.PROGRESS_LIMIT_BYTES:,} bytes", "`set_status` raises `DefinitionError`"),
     ("Patches of a saga function", f"{client.MAX_PATCHES:,}", "The run fails"),
     ("The `event_id` of a signal", f"{saga_service.EVENT_ID_LIMIT_BYTES} bytes", ""),
     ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
