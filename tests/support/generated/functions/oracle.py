@@ -265,6 +265,8 @@ class _SagaOracle:
         has_returned = self._is_committed and "resolve_launch" not in self._record.events
         if has_returned and not is_edited and self._saga.status not in self._reference.statuses:
             yield "wrong-stamp", f"its status is {self._saga.status!r}, not one of {sorted(self._reference.statuses)}"
+        if self._is_committed and self._saga.status_json:
+            yield "wrong-stamp", f"it has committed, but still shows the typed status {self._saga.status_json}"
 
     def _check_effects(self):
         for row in (row for row in self._rows if row.kind == "do"):

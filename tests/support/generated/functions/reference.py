@@ -122,7 +122,7 @@ class Reference:
             self.run_errors.add("HISTORY_MISMATCH")
         if call.form == "stamp":
             self.stamps[name] = path.slept_s
-            path.statuses = frozenset({name})
+            path.statuses = frozenset({"Result" if syntax.has_typed_status(name) else name})
 
         if name in self._supplied:
             path.value = syntax.OPERATOR_OUTPUT

@@ -36,6 +36,7 @@ from tests.support.generated.functions.syntax import (
     UNDOABLE_TRIES,
     Child,
     answer_to,
+    has_typed_status,
     is_spared,
     mix,
 )
@@ -359,7 +360,7 @@ class Interpreter:
                     await self._saga.call(f"new_{name}", self._application.reserve(Task(f"new_{name}")))
 
         if call.form == "stamp":
-            self._saga.set_status(name)
+            self._saga.set_status(Result(self._value) if has_typed_status(name) else name)
             if not self._saga.patched(name):  # Every run has this line, so each must get True.
                 task.value += 1
             task.uuid = str(self._saga.uuid())

@@ -27,6 +27,11 @@ CANCEL_PREFIX = "cancel_"
 """The client sends a cancellation when it sees a step with such a label."""
 
 
+def has_typed_status(name):
+    """Whether the stamp with this name publishes a `Result`, instead of its name. About half of them do."""
+    return sum(name.encode()) % 2 == 0
+
+
 def mix(*parts):
     return crc32(repr(parts).encode()) % 1_000_000
 
