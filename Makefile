@@ -286,6 +286,9 @@ proto-go: $(PROTO_VENV)/.ready ## Generate the Go code of participants/go from t
 go-participant: $(VENV)/.ready ## Build the Go participant for its tests (needs Go)
 	@$(RUN)/python -c 'from tests.support.barrier.go_points import built; print(built())'
 
+.PHONY: vendor-libraries
+vendor-libraries: $(VENV)/.vendors-ready ## Install the heavy client libraries that the slow tests of lost replies use
+
 .PHONY: grpcurl
 grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/grpcurl.md use (needs Go)
 
@@ -358,6 +361,9 @@ $(VENV)/.ready: requirements/dev.txt pyproject.toml tools/environment.py $(SELEC
 $(VENV)/.demo-ready: requirements/demo.txt pyproject.toml tools/environment.py $(SELECTED)
 	$(check-python)
 	@$(PYTHON) tools/environment.py $(VENV) --lock requirements/demo.txt --project --stamp .demo-ready
+
+$(VENV)/.vendors-ready: requirements/vendors.txt $(VENV)/.ready
+	@$(PYTHON) tools/environment.py $(VENV) --lock requirements/vendors.txt --stamp .vendors-ready
 
 $(PROTO_VENV)/.ready: requirements/proto.txt tools/environment.py
 	$(check-python)

@@ -34,6 +34,8 @@ LOCKS = {
         "--constraint",
         "requirements/dev.txt",
     ),
+    # These are installed on top of the test tools, so they share their versions.
+    "requirements/vendors.txt": ("requirements/vendors.in", "--constraint", "requirements/dev.txt"),
     "requirements/image.txt": (
         "pyproject.toml",
         *DEMO_EXTRAS,

@@ -191,8 +191,8 @@ class Service(BaseService):
                 the saga, without the request's sensitive fields. The default reason for `CardError` and its subclasses
                 is `CARD_ERROR`. The step's `function` still raises the exception itself. In a compensation or lookup,
                 it stays an ordinary error. So does one that a lost reply has caused, such as a timeout, a broken
-                connection or a 502, except in a transaction or a read-only step. Turn a client library's own retries
-                off, because a retry may be refused for the work that its first try did.
+                connection or a 502, if the SDK knows the library, except in a transaction or a read-only step. Turn a
+                client library's own retries off, because a retry may be refused for the work that its first try did.
             sealed: Those exceptions also prove that no earlier attempt with this key has taken effect, or ever will.
             timeout: The deadline of one attempt of the action, its compensation or its lookup. It is at most an hour.
                 Default: the service's, but an hour for an action with a `heartbeat`.

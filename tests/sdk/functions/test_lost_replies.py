@@ -17,8 +17,7 @@ import requests
 import stripe
 import trustme
 
-from amends import Rejected, Retry, RunningSaga, Service
-from amends.participant._dispatch.user_functions import action_of
+from amends import Retry, RunningSaga, Service
 from amends.testing import Rehearsal
 from amends.v1 import saga_pb2
 from tests.sdk.functions.lossy_server import (
@@ -34,33 +33,13 @@ from tests.sdk.functions.lossy_server import (
     stall,
     status,
 )
+from tests.sdk.functions.lost_requests import HTTP_LOSSES, PATIENT_S, PaymentError, error_after, error_of, is_rejection
 from tests.sdk.functions.shop import Item, Shop
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
-PATIENT_S = 30
-IMPATIENT_S = 0.1
-CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
-HTTP_LOSSES = {
-    "closed": (b"", close),
-    "reset": (b"", reset),
-    "timeout": (b"", stall),
-    "closed in the status line": (b"HTTP/1.1 2", close),
-    "closed after 100 Continue": (b"HTTP/1.1 100 Continue\r\n\r\n", close),
-    "closed in the headers": (OK + b"Content-Length: 20\r\nDa", close),
-    "closed in the body": (HALF_A_BODY, close),
-    "reset in the body": (HALF_A_BODY, reset),
-    "timeout in the body": (HALF_A_BODY, stall),
-    "closed in a chunk": (CHUNKED + b"9\r\n{", close),
-    "no last chunk": (CHUNKED + b"2\r\n{}\r\n", close),
-    "invalid chunk": (CHUNKED + b"zz\r\n{}\r\n", close),
-    "not HTTP": (b"garbage\r\n\r\n", close),
-    "endless header": (OK + b"X: " + b"x" * 200_000, close),
-    "502": (status(502), close),
-    "504": (status(504), close),
-}
 GRPC_OK = {b":status": b"200", b"content-type": b"application/grpc"}
 HALF_A_MESSAGE = headers_frame(GRPC_OK, ends_stream=False) + frame(0, b"\0\0\0\0\x09{")
 GRPC_LOSSES = {
@@ -75,10 +54,6 @@ GRPC_LOSSES = {
     "502": (headers_frame({b":status": b"502"}), close),
     "504": (headers_frame({b":status": b"504"}), close),
 }
-
-
-class PaymentError(Exception):
-    pass
 
 
 def trusting(ca_file):
@@ -168,36 +143,6 @@ def certificates():
     authority.issue_cert("127.0.0.1").configure_cert(context)
     with authority.cert_pem.tempfile() as ca_file:
         yield context, ca_file
-
-
-def error_of(post, *arguments, **options):
-    try:
-        if coroutine := post(*arguments, **options):
-            asyncio.run(coroutine)
-    except Exception as error:  # noqa: BLE001 - each library has its own classes
-        return error
-    pytest.fail("the request succeeded")
-
-
-def is_rejection(error, rejects=PaymentError, **declared):
-    """Run a step that wraps the error in its `PaymentError`, unless `rejects` names the error's own class."""
-
-    @Service("lost.Payments", barrier=False).step(rejects=rejects, **declared)
-    def charge(item: Item) -> None:
-        if isinstance(error, rejects):
-            raise error
-        raise PaymentError from error
-
-    with pytest.raises((Rejected, PaymentError, rejects)) as raised:
-        action_of(charge)(Item())
-    return raised.type is Rejected
-
-
-def error_after(post, reply, ending=close, scheme="http://", **options):
-    with serving(reply, ending, **options) as server:
-        error = error_of(post, scheme + server.address, IMPATIENT_S if ending is stall else PATIENT_S)
-    assert server.charges == 1 or ending is stall  # On a busy machine, the timeout may come first.
-    return error
 
 
 @each_http_client

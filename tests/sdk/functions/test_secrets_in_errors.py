@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import json
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
@@ -121,6 +122,92 @@ def test_http_error_loses_its_credentials_and_query():
         httpx.Response(402, request=request).raise_for_status()
 
     assert "'402 Payment Required' for url 'http://127.0.0.1/charges'" in rejection_message(raised.value)
+
+
+class VendorError(Exception):
+    def __str__(self):
+        return "Your card was declined"
+
+
+def wrapping(cause, *arguments):
+    wrapper = TakenError(*arguments)
+    wrapper.__context__ = cause
+    return wrapper
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda cause: wrapping(cause, "no payment", cause),
+        lambda cause: wrapping(cause, f"no payment: {cause!r}"),
+        lambda cause: wrapping(cause, f"no payment: {cause}"),
+        lambda cause: TakenError("no payment", cause),
+        lambda cause: TakenError("no payment", [cause]),
+        lambda cause: TakenError("no payment", {"error": cause}),
+        lambda cause: TakenError("no payment", RuntimeError(cause)),
+        lambda cause: TakenError("no payment", ExceptionGroup("both", [cause, KeyError()]), cause),
+    ],
+)
+def test_cause_of_any_library_keeps_its_message_and_loses_its_repr(wrap):
+    message = rejection_message(wrap(VendorError({"Signature": f"it's {CANARY}"})), Login())
+
+    assert "no payment" in message
+    assert "Your card was declined" in message
+    assert CANARY not in message
+
+
+@pytest.mark.parametrize(
+    "quote",
+    [
+        lambda cause: [f"no payment: {cause!r}"[:-3]],
+        lambda cause: [f"no payment: {cause!r}", 402],
+        lambda cause: [json.dumps({"no payment": repr(cause)})],
+    ],
+    ids=["truncated", "escaped", "JSON"],
+)
+def test_repr_that_the_application_has_changed_is_dropped_too(quote):
+    cause = VendorError({"Signature": f"it's {CANARY}"})
+    message = rejection_message(wrapping(cause, *quote(cause)), Login())
+
+    assert "no payment" in message
+    assert CANARY not in message
+
+
+def test_cause_without_a_message_of_its_own_keeps_only_its_plain_arguments():
+    cause = RuntimeError("declined", 402, {"Signature": CANARY})
+
+    assert rejection_message(wrapping(cause, f"{cause}"), Login()) == "declined, 402"
+    assert rejection_message(wrapping(cause, f"{cause!r}"), Login()) == "RuntimeError: declined, 402"
+
+
+@pytest.mark.parametrize(
+    ("text", "kept"),
+    [
+        ("POST https://ann:4242@pay.test/v1?key=4242: declined", "POST https://pay.test/v1: declined"),
+        ("url='https://pay.test?to=a@4242.test', no", "url='https://pay.test', no"),
+        ("with url: /v1/charges?4242 (Caused by", "with url: /v1/charges (Caused by"),
+        ("redis://:42@42@cache.test/0 is down", "redis://cache.test/0 is down"),
+        ("see https://pay.test/#access_token=4242.", "see https://pay.test/."),
+        ('{"url":"https://pay.test/?key=4242","why":"declined"}', '{"url":"https://pay.test/","why":"declined"}'),
+        ("{'Authorization': 'Bearer 4242', 'Age': '1'}", "{'Authorization': '[REDACTED]', 'Age': '1'}"),
+        ("[(b'x-api-key', b'4242')]", "[(b'x-api-key', b'[REDACTED]')]"),
+    ],
+)
+def test_any_text_loses_the_credentials_of_urls_and_headers(text, kept):
+    assert rejection_message(TakenError(text), Login()) == kept
+
+
+@pytest.mark.parametrize(
+    "text", ["Sold out. Tea/coffee? Why?!", "write to ann@shop.test about order #7", "authorization: declined (51)"]
+)
+def test_own_words_are_kept(text):
+    assert rejection_message(wrapping(KeyError("tea"), text), Login()) == text
+
+
+def test_marked_url_is_masked_as_a_whole():
+    url = f"https://hooks.test/{CANARY}?wait=1"
+
+    assert rejection_message(TakenError(f"{url} is taken"), Login(password=url)) == "[REDACTED] is taken"
 
 
 def test_request_that_the_step_has_made_invalid_leaves_only_the_class():

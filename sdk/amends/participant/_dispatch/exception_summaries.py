@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
 import traceback
-from contextlib import suppress
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
@@ -15,7 +13,8 @@ from google.protobuf.message import Message
 
 from amends._shared.tracing import exception_message
 from amends.participant import _wire as wire
-from amends.participant._dispatch.lost_replies import exception_chain, http_statuses
+from amends.participant._dispatch.exception_chains import exception_chain
+from amends.participant._dispatch.lost_replies import INSTALLED_PACKAGE, http_statuses
 from amends.participant._dispatch.rejection_messages import rejection_message
 from amends.participant.errors import NotDone, OutcomeUnknownError, leaves_of
 
@@ -28,7 +27,6 @@ SDK_FOLDER = f"{Path(__file__).parents[2]}{os.sep}"
 
 _MAX_CAUSES = 10  # A chain can have a cycle.
 _STANDARD_LIBRARY = f"{Path(traceback.__file__).parent}{os.sep}"
-_INSTALLED_PACKAGE = re.compile(r".*(site|dist)-packages[/\\][^/\\]+")
 
 
 def origin_text(error: BaseException) -> str:
@@ -80,9 +78,8 @@ def _cause_text(error: BaseException) -> str:
         link = link.__cause__ if link.__suppress_context__ else link.__context__
     text = "".join(f" from {name}" for name in dict.fromkeys(names[:1] + names[-1:]))
 
-    with suppress(AttributeError):  # An application's subclass may lack the attributes of the library's exception.
-        if statuses := http_statuses(exception_chain(error)):
-            text += f" after HTTP {statuses[0]}"
+    if statuses := http_statuses(exception_chain(error)):
+        text += f" after HTTP {statuses[0]}"
     return text
 
 
@@ -95,7 +92,7 @@ def _frames(error: BaseException) -> list[traceback.FrameSummary]:
 
     by_package: dict[str, list[traceback.FrameSummary]] = {}
     for frame in stack:
-        installed = _INSTALLED_PACKAGE.match(frame.filename)
+        installed = INSTALLED_PACKAGE.match(frame.filename)
         is_standard = not installed and frame.filename.startswith(_STANDARD_LIBRARY)
         # Generated and compiled code, such as a dataclass's `__init__` or asyncpg's protocol, has no Python file.
         if frame.filename.endswith(".py") and not is_standard and not frame.filename.startswith(SDK_FOLDER):

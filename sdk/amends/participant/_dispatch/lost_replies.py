@@ -7,7 +7,9 @@ because nothing was sent.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+import sys
+from collections.abc import Collection, Iterable
 from http import HTTPStatus
 from typing import Any
 
@@ -15,41 +17,15 @@ from amends._client.transport import NOT_CONNECTED
 from amends._definition.step_declarations import LOST_REPLY_ERRORS
 from amends._shared.optional_classes import is_any_of
 from amends._shared.tracing import exception_message
-from amends.participant.errors import OutcomeUnknownError, leaves_of
+from amends.participant._dispatch import library_errors
+from amends.participant._dispatch.exception_chains import exception_chain, held_exceptions
+from amends.participant.errors import OutcomeUnknownError
+
+INSTALLED_PACKAGE = re.compile(r".*(site|dist)-packages[/\\][^/\\]+")
 
 _SOCKET_ERRORS = (*LOST_REPLY_ERRORS, BrokenPipeError, ConnectionAbortedError)
-_HTTPX_ERRORS = ("ReadError", "ReadTimeout", "WriteError", "WriteTimeout", "RemoteProtocolError", "DecodingError")
-_LIBRARY_ERRORS = (
-    *(f"{library}.{name}" for library in ("httpx", "httpx2") for name in _HTTPX_ERRORS),
-    "aiohttp.ClientOSError",
-    "aiohttp.ClientPayloadError",
-    "aiohttp.ServerConnectionError",
-    "aiohttp.http.HttpProcessingError",  # aiohttp reports a malformed response as a 400 with this cause.
-    "asyncio.IncompleteReadError",
-    "grpc.FutureTimeoutError",
-    "http.client.BadStatusLine",
-    "http.client.IncompleteRead",
-    "http.client.LineTooLong",
-    "ssl.SSLError",
-    # The exceptions of requests and botocore have those of urllib3 as their causes.
-    "urllib3.exceptions.DecodeError",
-    "urllib3.exceptions.ProtocolError",
-    "urllib3.exceptions.ReadTimeoutError",
-    "requests.exceptions.RetryError",  # It does not say which statuses were retried.
-)
-_UNSENT_SUBCLASSES = ("aiohttp.ClientConnectorError", "ssl.SSLCertVerificationError")
 _GATEWAY_STATUSES = (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
 _GRPC_CODES = ("CANCELLED", "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "UNKNOWN")
-
-
-def exception_chain(error: BaseException) -> list[BaseException]:
-    """Return an exception and then its causes, including the members of groups and those that `from None` hides."""
-    chain = [error]
-    for link in chain:
-        for cause in (*leaves_of(link), link.__cause__, link.__context__):
-            if cause is not None and all(cause is not known for known in chain):
-                chain.append(cause)
-    return chain
 
 
 def follows_lost_reply(error: BaseException) -> bool:
@@ -68,48 +44,73 @@ def follows_lost_reply(error: BaseException) -> bool:
 
     # A JSONDecodeError has no status. After a 402, `except ValueError: raise Declined(response.text)` has only met it
     # on the way. A wrapper of a truncated response names it with `from`, or quotes it.
-    causes = [link.__cause__ for link in chain]
-    reported = (link for link in chain if link in causes or exception_message(link) in exception_message(error))
-    return any(is_any_of(link, "requests.JSONDecodeError") for link in reported)
+    causes = {id(link.__cause__) for link in chain}
+    message = exception_message(error)
+    unparsed = (link for link in chain if is_any_of(link, "requests.JSONDecodeError"))
+    return any(id(link) in causes or exception_message(link) in message for link in unparsed)
 
 
 def ambiguous_cause(error: BaseException) -> str | None:
-    """Name a cause that is a refusal in some programs, and a lost reply in others."""
+    """Name a cause that is a refusal in some programs, and a lost reply in others. It counts as a mistake."""
     chain = exception_chain(error)
-    if statuses := http_statuses(chain):
+    if statuses := http_statuses(filter(library_errors.is_5xx_a_mistake, chain)):
         return f"HTTP status {max(statuses)}" if max(statuses) >= HTTPStatus.INTERNAL_SERVER_ERROR else None
     if "RESOURCE_EXHAUSTED" in map(_grpc_code, chain):  # A quota is spent, or the response was too large.
         return "gRPC status RESOURCE_EXHAUSTED"
+    if http_statuses(chain):
+        return None
     if any(is_any_of(link, "json.JSONDecodeError", "requests.JSONDecodeError") for link in chain):
         return "a JSONDecodeError"  # An argument is invalid, or a response was cut off.
     return None
 
 
+def unclear_cause(error: BaseException) -> str | None:
+    """Name any other exception of a known library that does not prove a refusal. It gets a notice."""
+    for link in held_exceptions(error):
+        # Google's clients report a gRPC connection that never opened as a 503.
+        status = 0 if _grpc_code(link.__cause__) else library_errors.http_status(link)
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            return f"HTTP status {status}"
+
+        # A lost reply gets this far only if it is no cause, as in `raise Failed(last_error)` after a loop.
+        is_socket_error = type(link) in _SOCKET_ERRORS
+        if is_socket_error or _is_transport_error(link) or library_errors.is_unclear(link):
+            return _class_name(link)
+    return None
+
+
+def unknown_library_error(error: BaseException, rejects: Collection[type], step_module: str) -> str | None:
+    """Name an exception of a library that is not in the table, unless `rejects` names exactly that class."""
+    own_modules = (step_module, *(named.__module__ for named in rejects if not _is_installed(named)))
+    own_packages = {"__main__", *map(library_errors.package_of, own_modules)}
+
+    for link in held_exceptions(error):
+        is_own = library_errors.package_of(type(link).__module__) in own_packages
+        if not (is_own or type(link) in rejects or library_errors.is_known(link)):
+            return _class_name(link)
+    return None
+
+
+def http_statuses(chain: Iterable[BaseException]) -> list[int]:
+    return [status for status in map(library_errors.http_status, chain) if status]
+
+
 def _is_transport_error(error: Any) -> bool:
-    if is_any_of(error, "aiohttp.ContentTypeError"):  # A gateway may have replaced the body of a success.
-        return bool(error.status < HTTPStatus.MULTIPLE_CHOICES)
-    if is_any_of(error, *_LIBRARY_ERRORS):
-        return not is_any_of(error, *_UNSENT_SUBCLASSES)
-    if _grpc_code(error) == "UNAVAILABLE":
+    code = _grpc_code(error)
+    if code == "UNAVAILABLE":
         # Only the text says that no connection was opened. If gRPC changes that text, the outcome is merely unknown.
         return not NOT_CONNECTED.match(error.details() or "")
-    return isinstance(error, OutcomeUnknownError) or _grpc_code(error) in _GRPC_CODES
+    return code in _GRPC_CODES or isinstance(error, OutcomeUnknownError) or library_errors.is_lost_reply(error)
 
 
 def _grpc_code(error: Any) -> str | None:
     return error.code().name if is_any_of(error, "grpc.Call", "grpc.aio.AioRpcError") else None
 
 
-def http_statuses(chain: Sequence[BaseException]) -> list[int]:
-    return [status for status in map(_http_status, chain) if isinstance(status, int) and status]
+def _is_installed(error_class: type) -> bool:
+    path = getattr(sys.modules.get(error_class.__module__), "__file__", None)
+    return bool(INSTALLED_PACKAGE.match(path or ""))
 
 
-def _http_status(error: Any) -> object:
-    if is_any_of(error, "httpx.HTTPStatusError", "httpx2.HTTPStatusError", "requests.HTTPError"):
-        # An application's subclass need not have a response.
-        return getattr(getattr(error, "response", None), "status_code", None)
-    if is_any_of(error, "aiohttp.ClientResponseError", "urllib.error.HTTPError"):
-        return error.status
-    if is_any_of(error, "botocore.exceptions.ClientError"):
-        return error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-    return error.http_status if is_any_of(error, "stripe.StripeError") else None
+def _class_name(error: BaseException) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")

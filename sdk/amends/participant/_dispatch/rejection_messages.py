@@ -1,13 +1,15 @@
 """Builds the message for an exception in `rejects=`. Viewers read it unmasked, and it is exported in spans.
 
-Libraries truncate and reformat the values that they quote, so a search for secrets is not enough. The parts in which
-well-known libraries quote values are dropped first, also where the application has copied them into its own exception.
+Libraries truncate and reformat the values that they quote, so a search for secrets is not enough. Some rules hold for
+any library: they drop the `repr` of a cause, the credentials and query of a URL, and headers that authenticate. Others
+drop the parts in which well-known libraries quote values, also where the application has copied them.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, cast
 from urllib.parse import unquote, unquote_plus
 
@@ -19,25 +21,66 @@ from amends._shared.optional_classes import is_any_of
 from amends._shared.payloads.rules import holds_marked
 from amends._shared.tracing import exception_message
 from amends.errors import WrongMessageError
-from amends.participant._dispatch.lost_replies import exception_chain
+from amends.participant._dispatch.exception_chains import held_exceptions
 
+_REDACTED = "[REDACTED]"
 _MIN_SECRET_LENGTH = 3  # A shorter value would match parts of ordinary words.
-_URL_CREDENTIALS_OR_QUERY = re.compile(r"(?<=://)[^\s/]+@|\?\S*[^\s']")
+_QUERY = r"""[^\s"<>]*[^\s"<>'),.:\\]"""  # It leaves the punctuation that follows a URL.
+_CREDENTIALS = (
+    # A library may print a URL without its host, so a query is whatever follows a path or begins with `name=`.
+    (re.compile(rf"(/[^\s/?]*)\?{_QUERY}|[?#](?=[\w.%\[\]-]+=){_QUERY}"), r"\1"),
+    (re.compile(r"(?<=://)[^\s/]+@"), ""),
+    # These are printed headers, as in `{'Authorization': 'Bearer 123'}`.
+    (
+        re.compile(r"""(?i)((?:authorization|cookie|-key|-secret|-token)\\?['"][:,] ?b?\\?['"])[^'"]+"""),
+        rf"\1{_REDACTED}",
+    ),
+)
 
 
 def rejection_message(error: BaseException, request_type: type, request: object) -> str:
-    """Return an exception's text without the request's sensitive fields, or else the name of its class."""
-    text = exception_message(error)
-    for link in exception_chain(error):
+    """Return an exception's text without credentials and the request's sensitive fields, or else its class's name."""
+    try:
+        secrets = _secrets(request_type, request)
+    except WrongMessageError:  # The step has made its request invalid, so its secrets are unknown.
+        return type(error).__name__
+
+    links = held_exceptions(error)
+    text = _without_reprs(exception_message(error), links[1:])
+    for link in links:
         if quoted := exception_message(link):
             text = text.replace(quoted, _without_values(link, quoted))
 
-    if any(map(holds_marked, descriptor_of(message_class(request_type)).fields)):
-        try:
-            text = _masked(text, to_message(request_type, request))
-        except WrongMessageError:  # The step has made its request invalid, so its secrets are unknown.
-            text = ""
-    return text or type(error).__name__
+    # A marked value may itself be a URL, which would no longer be found without its query.
+    text = _masked(text, secrets, str)
+    for pattern, replacement in _CREDENTIALS:
+        text = pattern.sub(replacement, text)
+
+    # Decoding comes last, because it can put a space into a query.
+    return _masked(text, secrets, unquote, unquote_plus) or type(error).__name__
+
+
+def _without_reprs(text: str, causes: Sequence[BaseException]) -> str:
+    """Replace the `repr` of each cause, which may print a whole request, by its class and message."""
+    summaries: dict[str, str] = {}
+    for cause in causes:
+        message = exception_message(cause)
+        with suppress(Exception):  # A `repr` that fails cannot be in the text.
+            if len(cause.args) > 1 and message == str(cause.args):  # Python has built this message from reprs too.
+                plain = ", ".join(str(part) for part in cause.args if isinstance(part, str | int | BaseException))
+                summaries[message] = plain
+                message = plain
+            if repr(cause) != message:
+                summaries[repr(cause)] = f"{type(cause).__name__}: {message}"
+
+    # The longest goes first, because one may contain another.
+    for printed in sorted(summaries, key=len, reverse=True):
+        text = text.replace(printed, summaries[printed])
+
+    # The application has truncated or escaped any `repr` that is left, so its end cannot be found.
+    for name in {type(cause).__name__ for cause in causes}:
+        text = re.sub(rf"(?s)(?<=\b{re.escape(name)})\(.*", "", text)
+    return text
 
 
 def _without_values(error: Any, text: str) -> str:
@@ -47,18 +90,23 @@ def _without_values(error: Any, text: str) -> str:
         return text.partition("\n")[0]  # The later lines quote the key, the row or the statement.
     if is_any_of(error, "pydantic_core.ValidationError"):
         return "; ".join(": ".join(map(str, (*problem["loc"], problem["msg"]))) for problem in error.errors())
-    if is_any_of(error, "httpx.HTTPError", "httpx2.HTTPError", "requests.RequestException", "aiohttp.ClientError"):
-        return _URL_CREDENTIALS_OR_QUERY.sub("", text)
     return text
 
 
-def _masked(text: str, request: Message) -> str:
-    secrets = {secret for secret in _marked_texts(request, is_marked=False) if len(secret) >= _MIN_SECRET_LENGTH}
-    # The longest goes first, because one secret may contain another.
-    for secret in sorted(sorted(secrets), key=len, reverse=True):
-        for decode in (str, unquote, unquote_plus):
+def _secrets(request_type: type, request: object) -> list[str]:
+    """Return the request's marked values. The longest goes first, because one secret may contain another."""
+    if not any(map(holds_marked, descriptor_of(message_class(request_type)).fields)):
+        return []
+    marked = _marked_texts(to_message(request_type, request), is_marked=False)
+    secrets = {secret for secret in marked if len(secret) >= _MIN_SECRET_LENGTH}
+    return sorted(sorted(secrets), key=len, reverse=True)
+
+
+def _masked(text: str, secrets: Sequence[str], *decoders: Callable[[str], str]) -> str:
+    for secret in secrets:
+        for decode in decoders:
             if secret in decode(text):
-                text = decode(text).replace(secret, "[REDACTED]")
+                text = decode(text).replace(secret, _REDACTED)
     return text
 
 

@@ -8,9 +8,16 @@ from functools import wraps
 from typing import Any
 
 from amends._definition.functions import FunctionStep
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.libraries import UNCLEAR_REJECTION, UNKNOWN_LIBRARY
 from amends._shared.step_warnings import warn_in_step
 from amends.participant._dispatch.declared_barriers import is_async
-from amends.participant._dispatch.lost_replies import ambiguous_cause, follows_lost_reply
+from amends.participant._dispatch.lost_replies import (
+    ambiguous_cause,
+    follows_lost_reply,
+    unclear_cause,
+    unknown_library_error,
+)
 from amends.participant._dispatch.rejection_messages import rejection_message
 from amends.participant.errors import Rejected, leaves_of
 
@@ -82,6 +89,10 @@ def _rejecting(step: FunctionStep[Any, Any], request: object) -> Generator[None]
                     f"step {step.name} was rejected through rejects= after {cause}, so it is not compensated. If the "
                     "work may be done, raise an exception that rejects= does not name. Otherwise raise Rejected"
                 )
+            elif cause := unclear_cause(error):
+                emit(UNCLEAR_REJECTION(f"{step.name}.{cause}", step=step.name, cause=cause))
+            if cause := unknown_library_error(error, step.rejects, getattr(step.function, "__module__", "") or ""):
+                emit(UNKNOWN_LIBRARY(f"{step.name}.{cause}", step=step.name, cause=cause))
 
         refusal = leaves[0]
         nearest = next(base for base in type(refusal).__mro__ if base in step.rejects)

@@ -9,6 +9,7 @@ from amends._shared.catalogue.entries import (
     declarations,
     definitions,
     functions,
+    libraries,
     rehearsals,
     steps,
 )
@@ -16,6 +17,16 @@ from amends._shared.catalogue.kinds import WarningKind
 
 SECTIONS = {
     module: [value for value in vars(module).values() if isinstance(value, WarningKind)]
-    for module in (functions, steps, databases, declarations, definitions, coordinator, rehearsals, acceptance)
+    for module in (
+        functions,
+        steps,
+        libraries,
+        databases,
+        declarations,
+        definitions,
+        coordinator,
+        rehearsals,
+        acceptance,
+    )
 }
 KINDS = {kind.code: kind for kinds in SECTIONS.values() for kind in kinds}
