@@ -35,7 +35,12 @@ class Assumption(Enum):
     )
     OWN_RESOURCE_REMOVED = (
         "amends assumed that the compensation removed this saga's own resource, and that no delayed request created it"
-        " again. Check that the resource is gone, and that it did not exist before the saga."
+        " again. Check that the resource is gone. If it existed before the saga, another owner's resource may be gone."
+    )
+    NO_OTHER_OWNER = (
+        "The service refused an attempt, and the compensation ran. If that refusal meant that a name was taken, another"
+        " owner's resource may be gone: check whether one existed before the saga. Also check that this saga's own"
+        " work, such as a charge, is undone and has not appeared again."
     )
     HANDLER_STOPPED = (
         "An attempt of a long step ended without saying that its handler had stopped. amends assumed that it did no"
@@ -100,6 +105,8 @@ def with_assumption(saga: Saga, assumption: Assumption, step: str = "") -> Saga:
 
 def assumption_of_undo(step: StepPlan, action: Intent, *, is_compensated: bool = True) -> Assumption:
     """Return what a rollback assumes about an action that is still unsettled."""
+    if is_compensated and guards.may_have_met_conflict(step, action):
+        return Assumption.NO_OTHER_OWNER
     if guards.may_still_run(step, action):
         return Assumption.HANDLER_STOPPED
     if not is_compensated:

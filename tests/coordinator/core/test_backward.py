@@ -72,7 +72,7 @@ def test_unsealed_refusal_after_unknown_is_compensated() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven: UNKNOWN_ACTION_UNDONE of reserve
+          unproven: NO_OTHER_OWNER of reserve
         """,
     )
 

@@ -127,7 +127,7 @@ def test_removed_rejected_codes_are_unknown() -> None:
         pay compensation OK
           pay compensation SUCCEEDED
           saga COMPENSATED
-          unproven: UNKNOWN_ACTION_UNDONE of pay
+          unproven: NO_OTHER_OWNER of pay
         """,
     )
 
@@ -194,7 +194,7 @@ def test_already_done_after_unknown_may_have_happened() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven: UNKNOWN_ACTION_UNDONE of reserve
+          unproven: NO_OTHER_OWNER of reserve
         """,
     )
 
@@ -218,7 +218,7 @@ def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
         reserve compensation OK
           reserve compensation SUCCEEDED
           saga COMPENSATED
-          unproven: UNKNOWN_ACTION_UNDONE of reserve
+          unproven: NO_OTHER_OWNER of reserve
         """,
     )
 

@@ -86,3 +86,40 @@ async def test_parent_must_accept_the_doubt_of_a_child_that_met_already_exists(s
     assert shop.log[:3] == ["create", "get", "delete"]
     assert ("fallback" in shop.log) == falls_back
     assert parent.attention_required != falls_back
+
+
+@pytest.mark.parametrize(
+    ("conflict", "options"),
+    [
+        (Rejected("it exists", code=StatusCode.ALREADY_EXISTS), {}),
+        (Rejected("it exists", reason="NAME_TAKEN"), {}),
+        (Rejected("it exists"), {"codes": Codes(removed_rejected=[StatusCode.FAILED_PRECONDITION])}),
+        (None, {}),
+    ],
+    ids=["ALREADY_EXISTS", "own reason", "code that is no rejection", "no conflict"],
+)
+@on_virtual_time
+async def test_rollback_after_a_conflict_says_that_another_owner_may_have_lost_a_resource(shop, conflict, options):
+    """S4: the first request is lost, and every retry finds the name taken."""
+
+    @shop.service.step
+    async def create(item: Item) -> None:
+        shop.log.append("create")
+        if conflict is None or len(shop.log) == 1:
+            raise ConnectionResetError
+        raise conflict
+
+    @create.compensate
+    async def delete() -> None:
+        shop.log.append("delete")
+
+    @shop.saga()
+    async def provision(saga: RunningSaga, item: Item) -> None:
+        await saga.call(create(item), **options)
+
+    async with shop.started(provision) as handle:
+        await handle.wait()
+        (assumption,) = (await handle.get()).assumptions
+
+    assert shop.log[-1] == "delete"
+    assert ("another owner's resource may be gone" in assumption.description) == (conflict is not None)

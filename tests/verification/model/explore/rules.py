@@ -638,6 +638,12 @@ def ends_are_final(move: Move) -> Iterator[str]:
         yield "the saga has become unproven, and does not say why"
     if before.links and not set(before.links.assumptions).issubset(assumptions):
         yield "the saga has lost an assumption"
+    for name, step in assumptions:
+        if name not in ("UNKNOWN_ACTION_UNDONE", "OWN_RESOURCE_REMOVED") or ("NO_OTHER_OWNER", step) in assumptions:
+            continue
+        attempts = saga.intent(step, Direction.ACTION).attempts
+        if saga.state.ended and any(attempt.status_code == "ALREADY_EXISTS" for attempt in attempts):
+            yield f"{step} has met a conflict, and its assumption does not say so"
     if saga.state.ended is (saga.ended_time is None):
         yield "ended_time does not match the state"
 
