@@ -135,6 +135,7 @@ def _step_plan(step: pb.Step, read_steps: frozenset[str], schema: Schema) -> Ste
         lookup=_call_plan(step.lookup, step, schema) if has_lookup else None,
         participant=step.participant,
         guarantee=guarantee,
+        lookup_has_other_type=has_lookup and _response_name(step.lookup, schema) != _response_name(step.action, schema),
         # The action of a retriable step must still run, so its lookup never seals the key.
         lookup_seals=guarantee is Guarantee.BARRIER and has_lookup and kind is not StepKind.RETRIABLE,
         on_unknown=OnUnknown(pb.OnUnknown.Name(on_unknown).removeprefix("ON_UNKNOWN_")),
@@ -143,6 +144,10 @@ def _step_plan(step: pb.Step, read_steps: frozenset[str], schema: Schema) -> Ste
         response_read=step.name in read_steps,
         best_effort=step.best_effort,
     )
+
+
+def _response_name(call: pb.Call, schema: Schema) -> str:
+    return schema.method(call.method).output_type.full_name
 
 
 def _with_flow(plan: StepPlan, step: pb.Step, flow: FlowReaders, schema: Schema) -> StepPlan:

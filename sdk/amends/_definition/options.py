@@ -27,7 +27,7 @@ class Guarantee(Enum):
     NONE = annotations_pb2.GUARANTEE_NONE
     """No deduplication: a retry may apply the effect twice."""
     KEY = annotations_pb2.GUARANTEE_KEY
-    """Once per key. An action that arrives after its compensation still takes effect."""
+    """Once per key, even after the compensation. A first attempt that arrives that late still takes effect."""
     BARRIER = annotations_pb2.GUARANTEE_BARRIER
     """Once per key. An action that arrives after its compensation is rejected."""
 

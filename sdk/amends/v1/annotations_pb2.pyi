@@ -82,7 +82,7 @@ class _GuaranteeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Guarantee.V
     GUARANTEE_NONE: _Guarantee.ValueType  # 1
     """No deduplication: a retry may apply the effect twice."""
     GUARANTEE_KEY: _Guarantee.ValueType  # 2
-    """One effect per key. An action that arrives after its compensation still takes effect."""
+    """One effect per key, even after the compensation. A first attempt that arrives that late still takes effect."""
     GUARANTEE_BARRIER: _Guarantee.ValueType  # 3
     """One effect per key, and an action that arrives after its compensation is rejected."""
 
@@ -94,7 +94,7 @@ GUARANTEE_UNSPECIFIED: Guarantee.ValueType  # 0
 GUARANTEE_NONE: Guarantee.ValueType  # 1
 """No deduplication: a retry may apply the effect twice."""
 GUARANTEE_KEY: Guarantee.ValueType  # 2
-"""One effect per key. An action that arrives after its compensation still takes effect."""
+"""One effect per key, even after the compensation. A first attempt that arrives that late still takes effect."""
 GUARANTEE_BARRIER: Guarantee.ValueType  # 3
 """One effect per key, and an action that arrives after its compensation is rejected."""
 Global___Guarantee: _TypeAlias = Guarantee  # noqa: Y015
@@ -159,7 +159,7 @@ class StepOptions(_message.Message):
     """
     lookup: _builtins.str
     """The method that reports the outcome for this method's idempotency key, named like `compensation`. It must return
-    this method's response type. Optional.
+    this method's response type, unless that has no fields. Optional.
     """
     guarantee: Global___Guarantee.ValueType
     """How the method handles duplicate calls. Unset: `GUARANTEE_KEY`."""

@@ -6,7 +6,8 @@ from contextlib import suppress
 import pytest
 from grpc import StatusCode
 
-from amends import Codes, Compensated, OnUnknown, Rejected, RunningSaga, StepFailed
+from amends import Codes, Committed, Compensated, DefinitionError, OnUnknown, Rejected, RunningSaga, Saga, StepFailed
+from amends.v1.saga_pb2 import DIRECTION_ACTION
 from tests.sdk.functions.shop import Item
 from tests.support.virtual_time import on_virtual_time
 
@@ -123,3 +124,47 @@ async def test_rollback_after_a_conflict_says_that_another_owner_may_have_lost_a
 
     assert shop.log[-1] == "delete"
     assert ("another owner's resource may be gone" in assumption.description) == (conflict is not None)
+
+
+@on_virtual_time
+async def test_create_with_an_empty_response_is_found_by_a_lookup_of_another_type(shop):
+    """S3: the reply is lost, and the retry finds the name taken."""
+
+    @shop.service.step
+    async def create(item: Item) -> None:
+        if "create" in shop.log:
+            raise Rejected("it exists", code=StatusCode.ALREADY_EXISTS)
+        shop.log.append("create")
+        raise ConnectionResetError
+
+    @shop.service.step(read_only=True)
+    async def get(item: Item) -> Item:
+        shop.log.append("get")
+        return item
+
+    @shop.saga()
+    async def provision(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot(create(item), lookup=get(item), codes=Codes(already_done=[StatusCode.ALREADY_EXISTS]))
+
+    async with shop.started(provision) as handle:
+        end = await handle.wait()
+        intents = (await handle.get()).intents
+
+    (action,) = (intent for intent in intents if intent.step == "create" and intent.direction == DIRECTION_ACTION)
+    assert isinstance(end, Committed)
+    assert shop.log == ["create", "get"]
+    assert action.response.value == b""
+
+
+def test_plain_value_is_no_lookup_for_an_empty_response(shop):
+    """Even False would say that the action has run."""
+
+    @shop.service.step
+    def create(item: Item) -> None: ...
+
+    @shop.service.step(read_only=True)
+    def exists(item: Item) -> bool: ...
+
+    saga = Saga("provision", input=Item)
+    with pytest.raises(DefinitionError, match="returns a plain value"):
+        saga.pivot("create", create(saga.input), lookup=exists(saga.input))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import MethodOptions
 
+from amends._shared.payloads.rules import BOX, payload_form
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.sources import StepTypes
@@ -140,6 +141,9 @@ class CallResolver:
         check_lookup_codes(step.lookup, path, self._violations)
 
         if lookup is None or action is None or lookup.output_type.full_name == action.output_type.full_name:
+            return
+        # An empty response has nothing to recover. A plain value cannot stand in, because even False would mean found.
+        if not action.output_type.fields and payload_form(lookup.output_type) != BOX:
             return
         self._violations.add(
             f"{path}.method",

@@ -109,7 +109,7 @@ const (
 	Guarantee_GUARANTEE_UNSPECIFIED Guarantee = 0
 	// No deduplication: a retry may apply the effect twice.
 	Guarantee_GUARANTEE_NONE Guarantee = 1
-	// One effect per key. An action that arrives after its compensation still takes effect.
+	// One effect per key, even after the compensation. A first attempt that arrives that late still takes effect.
 	Guarantee_GUARANTEE_KEY Guarantee = 2
 	// One effect per key, and an action that arrives after its compensation is rejected.
 	Guarantee_GUARANTEE_BARRIER Guarantee = 3
@@ -419,7 +419,7 @@ type StepOptions struct {
 	// ("shop.payments.v1.PaymentsService/Void"). Optional.
 	Compensation string `protobuf:"bytes,1,opt,name=compensation,proto3" json:"compensation,omitempty"`
 	// The method that reports the outcome for this method's idempotency key, named like `compensation`. It must return
-	// this method's response type. Optional.
+	// this method's response type, unless that has no fields. Optional.
 	Lookup string `protobuf:"bytes,2,opt,name=lookup,proto3" json:"lookup,omitempty"`
 	// Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s, or 1 h with a `heartbeat`.
 	Timeout *durationpb.Duration `protobuf:"bytes,3,opt,name=timeout,proto3" json:"timeout,omitempty"`
