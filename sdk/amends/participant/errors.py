@@ -25,7 +25,7 @@ class NotStartedError(AmendsError):
 class DescriptorConflictError(AmendsError):
     """Another participant registered an incompatible version of a protobuf type, which the message names.
 
-    This participant receives no calls until you make the two compatible or rename one package.
+    This participant receives no calls until the two are compatible, or its methods no longer take or return the type.
     """
 
 

@@ -47,8 +47,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     would run the steps again. Example: `order-1042` was started with amount 10 and is started again with amount 99.
     """
     ERROR_REASON_DESCRIPTOR_CONFLICT: _ErrorReason.ValueType  # 8
-    """FAILED_PRECONDITION: A type or method is wire-incompatible with another live participant's version of it. Make them
-    compatible or rename one package.
+    """FAILED_PRECONDITION: A served type or method is wire-incompatible with another live participant's version of it.
+    Use one version, stop serving it, or rename one package.
     """
     ERROR_REASON_LEDGER_UNAVAILABLE: _ErrorReason.ValueType  # 9
     """UNAVAILABLE: The ledger is temporarily unavailable. Retry after the delay in `RetryInfo`."""
@@ -186,8 +186,8 @@ ERROR_REASON_SAGA_ID_IN_USE: ErrorReason.ValueType  # 7
 would run the steps again. Example: `order-1042` was started with amount 10 and is started again with amount 99.
 """
 ERROR_REASON_DESCRIPTOR_CONFLICT: ErrorReason.ValueType  # 8
-"""FAILED_PRECONDITION: A type or method is wire-incompatible with another live participant's version of it. Make them
-compatible or rename one package.
+"""FAILED_PRECONDITION: A served type or method is wire-incompatible with another live participant's version of it.
+Use one version, stop serving it, or rename one package.
 """
 ERROR_REASON_LEDGER_UNAVAILABLE: ErrorReason.ValueType  # 9
 """UNAVAILABLE: The ledger is temporarily unavailable. Retry after the delay in `RetryInfo`."""

@@ -8,6 +8,7 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
 from amends.v1 import saga_service_pb2 as pb
+from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.saga_definition_pb2 import STEP_KIND_READ_ONLY
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.protobuf.participant_types import TypeSource
@@ -132,6 +133,18 @@ async def test_conflicts_are_refused_only_within_a_team(site):
         other = compile_protos(common=COMMON.replace("int64", "string"), b=B_PROTO.replace("Pay", "Bill"))
         refused = await refusal(teams["b"].announce("b-bill", "b.v1.Bill", other, teams.b_server))
         assert "incompatible with participant 'b-pay'" in refused
+
+
+async def test_team_may_register_a_differing_type_that_its_methods_do_not_reach(site):
+    async with two_teams(site) as teams:
+        await teams.announce_b()
+        proto = 'package b.v1; import "common.proto"; message No {} service Bill { rpc Go(No) returns (No); }'
+        other = compile_protos(common=COMMON.replace("int64", "string"), b=proto)
+
+        await teams["b"].announce("b-bill", "b.v1.Bill", other, teams.b_server)
+
+        listed = await teams["operator"].registry.ListParticipants(ListParticipantsRequest())
+        assert [participant.name for participant in listed.participants] == ["b-bill", "b-pay"]
 
 
 async def test_only_its_owner_or_an_operator_replaces_a_default_version(site):

@@ -46,8 +46,13 @@ def conflicts(others: Mapping[str, Symbols], new: Symbols, *, kind: str = "parti
     return [
         f"{quote(name)} is incompatible with {kind} {quote(participant)}: {reason}"
         for participant, theirs in sorted(others.items())
-        for name, reason in _Comparison(new, theirs).run()
+        for name, reason in incompatibilities(new, theirs)
     ]
+
+
+def incompatibilities(ours: Symbols, theirs: Symbols) -> Iterator[tuple[str, str]]:
+    """Yield our name of each incompatible symbol, with the reason."""
+    return _Comparison(ours, theirs).run()
 
 
 def clashing_classes(own: FileDescriptorSet, sources: Iterable[Iterable[FileDescriptorProto]]) -> list[str]:

@@ -262,7 +262,8 @@ def _schema_for(definition: pb.SagaDefinition, announced: AnnouncedTypes, violat
             "descriptors", f"the participants have different classes named {name}; rename one, or its module"
         )
     for conflict in dict.fromkeys(types.conflicts(parts)):
-        violations.add("descriptors", f"{conflict}; make the types wire-compatible, or rename a package")
+        advice = "send the files with the definition, make the types wire-compatible, or rename a package"
+        violations.add("descriptors", f"{conflict}; {advice}")
 
     sources += (call.saga.descriptors.file for _, call in child_calls(definition))
     merged = FileDescriptorSet(file=TypeIndex(own_files.file, *sources).files.values() if sources else ())

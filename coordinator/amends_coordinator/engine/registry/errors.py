@@ -40,11 +40,14 @@ class UnclearServicesError(RegistryError):
 
 
 class DescriptorConflictError(RegistryError):
-    """A type is wire-incompatible with another live participant's. Change the type, or rename its package."""
+    """A served type is wire-incompatible with another live participant's. Use one version, or stop serving it."""
 
     def __init__(self, contradictions: list[str]) -> None:
         listed = "; ".join(contradictions)
-        super().__init__(f"{listed}; make the change wire-compatible, or rename the package")
+        super().__init__(
+            f"{listed}; if the type is a vendor's, install the package that matches its server, or let your steps and"
+            " sagas take and return your own classes. Otherwise make the change wire-compatible, or rename the package"
+        )
         self.contradictions = tuple(contradictions)
 
 

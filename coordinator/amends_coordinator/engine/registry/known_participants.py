@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.definitions.protobuf.compatibility import Symbols, participant_symbols
+from amends_coordinator.definitions.protobuf.compatibility import Symbols, incompatibilities, participant_symbols
+from amends_coordinator.definitions.protobuf.reach import used_by_calls
 from amends_coordinator.engine.registry.announcements import Announced, StaticParticipant, barrier_methods
 from amends_coordinator.engine.registry.connections import connection_from_bytes
 from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
@@ -16,12 +18,14 @@ from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from amends_coordinator.definitions.protobuf.schema import Schema
     from amends_coordinator.ports.connections import StaticConnection
 
 STATIC_ID = "static"
 """The instance id of every static participant."""
 
 FOREVER = Instant(2**62)
+CACHED_CALLS = 1_000
 
 
 class KnownParticipants:
@@ -39,6 +43,8 @@ class KnownParticipants:
         self._services: dict[str, frozenset[str]] = {}
         self._schemas: dict[str, FileDescriptorSet] = {}
         self._symbols: dict[str, Symbols] = {}
+        self.compare_participants = cache(self._compare_participants)
+        self.compare_calls = lru_cache(CACHED_CALLS)(self._compare_calls)
         self._barrier_methods: dict[str, frozenset[str]] = {}
         self.generation = 0
 
@@ -60,12 +66,23 @@ class KnownParticipants:
         return self._services.get(name, frozenset())
 
     def live_symbols(self, now: Instant) -> dict[str, Symbols]:
-        """Return each live participant's symbols. Cached, or mass registration after a restart would be quadratic."""
-        live = [name for name in self._schemas if self.is_live(name, now)]
-        for name in live:
-            if name not in self._symbols:
-                self._symbols[name] = participant_symbols(self._schemas[name])
-        return {name: self._symbols[name] for name in live}
+        """Return each live participant's symbols."""
+        return {name: self.symbols(name) for name in self._schemas if self.is_live(name, now)}
+
+    def symbols(self, name: str) -> Symbols:
+        """Return a known participant's symbols. Cached, or mass registration after a restart would be quadratic."""
+        if name not in self._symbols:
+            self._symbols[name] = participant_symbols(self._schemas[name])
+        return self._symbols[name]
+
+    def _compare_participants(self, name: str, other: str) -> dict[str, str]:
+        """Return each symbol of a known participant that is incompatible with another's, and the reason."""
+        return dict(incompatibilities(self.symbols(name), self.symbols(other)))
+
+    def _compare_calls(self, name: str, schema: Schema, methods: frozenset[str]) -> dict[str, str]:
+        """Return each symbol of a saga's calls that is incompatible with a known participant's, and the reason."""
+        used = used_by_calls(participant_symbols(schema.used_files()), methods)
+        return dict(incompatibilities(used, self.symbols(name)))
 
     def instance(self, name: str, instance_id: str) -> InstanceRow | None:
         """Return an instance by participant name and id."""
@@ -132,6 +149,8 @@ class KnownParticipants:
             self._schemas[participant.name] = FileDescriptorSet.FromString(participant.descriptors)
             self._barrier_methods[participant.name] = barrier_methods(self._schemas[participant.name])
             self._symbols.pop(participant.name, None)
+            self.compare_participants.cache_clear()
+            self.compare_calls.cache_clear()
         self._participants[participant.name] = participant
         if connection is not None:
             instance = _static_instance(participant.name, connection)

@@ -23,6 +23,7 @@ from amends._shared.threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.protobuf.participant_types import TypeSource
+from amends_coordinator.definitions.protobuf.reach import used_by_services
 from amends_coordinator.definitions.versions.code import code_digest, describe_code, has_python_payloads
 from amends_coordinator.engine.registry.announcements import (
     barrier_methods,
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
     from amends_coordinator.core.model.plan import Plan
+    from amends_coordinator.definitions.protobuf.schema import Schema
     from amends_coordinator.engine.registry.announcements import Announced, Announcement, StaticParticipant
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.grants import ParticipantGrants
@@ -284,6 +286,24 @@ class Registry:
         self._type_sources = _TypeSources(self._known.generation, self._known.next_expiry_time(now), tuple(sources))
         return tuple(sources)
 
+    def disputed_types(self, participant: str) -> set[str]:
+        """Return the symbols of which another participant of the team has an incompatible copy.
+
+        One that has stopped counts too, because the steps that it has asked for are still sent.
+        """
+        disputed: set[str] = set()
+        stored = self.stored_services()
+        if participant in stored:
+            for other in stored.keys() - {participant}:
+                names = self._known.compare_participants(other, participant)
+                if names and self._are_one_team(participant, stored[participant], other):
+                    disputed.update(names)
+        return disputed
+
+    def incompatible_types(self, participant: str, schema: Schema, methods: frozenset[str]) -> dict[str, str]:
+        """Return each symbol of a saga's calls that a stored participant would misread, and the reason."""
+        return self._known.compare_calls(participant, schema, methods)
+
     def _services_of(self, participant: str) -> frozenset[str]:
         return self._known.services(participant)
 
@@ -422,17 +442,39 @@ class Registry:
     def _refuse_conflicts(
         self, name: str, schema: FileDescriptorSet, services: Sequence[str], granted: Callable[[str], bool] | None
     ) -> None:
-        """Compare with the live participants of the same team, so that no other can block a registration."""
+        """Compare with the live participants of the same team, so that no other can block a registration.
+
+        A type that only one of the two serves may differ. The other may still send it in a step, so `VersionRouter`
+        checks the calls that use one of the `disputed_types`.
+        """
 
         def is_peer(other: str) -> bool:
             other_services = self._known.services(other)
             is_granted = granted is not None and all(map(granted, other_services))
             return self._grants is None or is_granted or not other_services.isdisjoint(services)
 
-        live = self._known.live_symbols(self._clock.now())
-        others = {other: symbols for other, symbols in live.items() if other != name and is_peer(other)}
-        if contradictions := conflicts(others, participant_symbols(schema)):
+        ours = participant_symbols(schema)
+        contradictions: list[str] = []
+        for other, theirs in sorted(self._known.live_symbols(self._clock.now()).items()):
+            if other == name or not is_peer(other):
+                continue
+            found = conflicts({other: theirs}, ours)
+            if found and self._are_one_team(name, frozenset(services), other):
+                served = used_by_services(theirs, self._known.services(other))
+                found = conflicts({other: served}, used_by_services(ours, services))
+            contradictions += found
+
+        if contradictions:
             raise DescriptorConflictError(contradictions)
+
+    def _are_one_team(self, name: str, services: frozenset[str], other: str) -> bool:
+        """Whether two participants share a service, or the auth file lets one of them serve all of the other's."""
+        other_services = self._known.services(other)
+        if self._grants is None or not services.isdisjoint(other_services):
+            return True
+        may_serve_theirs = partial(self._grants.may_serve, name, services)
+        may_serve_ours = partial(self._grants.may_serve, other, other_services)
+        return all(map(may_serve_theirs, other_services)) or all(map(may_serve_ours, services))
 
     def _has_participant(self, participant: ParticipantRow) -> bool:
         """Return whether at most the time of the last update changed."""

@@ -5,6 +5,10 @@ parsed only if its method's types differ. An instance without a code version get
 
 If no instance can serve a call, its attempt is not sent and costs no budget. The attempt's reason names the version, so
 that an embedded worker with other code takes the saga over: see `take_over_stranded` in the SQL ledger.
+
+A call is refused if its saga has an incompatible copy of a protobuf type that two participants disagree about. A worker
+may register with a vendor's outdated message, but if it sent that message, the server would read a field as empty.
+Without such a disagreement, a call to a static participant only gets a notice, because it may never set that field.
 """
 
 from __future__ import annotations
@@ -19,9 +23,12 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from amends._shared import headers
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.coordinator import INCOMPATIBLE_TYPES
 from amends._shared.payloads.rules import field_rule
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.versions.differences import (
@@ -79,6 +86,7 @@ class VersionRouter:
         self._generation = registry.generation
         self._undoubted: set[tuple[object, ...]] = set()
         self._doubts = lru_cache(CACHED_COMPARISONS)(self._find_doubts)
+        self._disputed_types = lru_cache(CACHED_COMPARISONS)(registry.disputed_types)
 
     def is_behind(self, loaded_s: float) -> bool:
         """Return whether a saga that was loaded at this elapsed time may hold payloads of an unknown version."""
@@ -108,11 +116,16 @@ class VersionRouter:
             return request, None
 
         self._drop_stale_results()
+        needs_type_check = instances[0].connection is not None or self._disputed_types(request.participant)
+        if needs_type_check and (refusal := self._check_types(request, definition)):
+            return request, refusal
+
         reads = () if request.direction is _COMPENSATION else definition.response_reads(request.step)
         versions = frozenset(map(_code_version, instances))
         doubts = self._doubts(instances[0].participant, versions, request.method, request.direction, reads)
         if not doubts:
-            self._undoubted.add((request.participant, request.method, request.direction, reads))
+            if not needs_type_check:  # Another saga may have other types for the same method.
+                self._undoubted.add((request.participant, request.method, request.direction, reads))
             return request, None
 
         checked: set[int] = set()
@@ -142,6 +155,29 @@ class VersionRouter:
             message = _UNSERVED_FUNCTION.format(plan=definition.plan, request=request)
         return request, AttemptResult(outcome=Outcome.NOT_SENT, message=message, reason=CODE_MISMATCH + version)
 
+    def _check_types(self, request: CallRequest, definition: CompiledDefinition) -> AttemptResult | None:
+        """Return the refusal of a call whose disputed types are incompatible, and warn of any others."""
+        steps = definition.plan.by_name
+        step = steps.get(request.step) or steps.get(declared_name(request.step))
+        if step is None:  # The builder of an input belongs to no step.
+            return None
+        methods = {request.method}
+        if request.direction is ACTION:  # It must not run if its compensation could not be sent.
+            methods.update(call.method for _, call in step.calls())
+
+        schema = definition.schema_of(step.name)
+        reasons = self._registry.incompatible_types(request.participant, schema, frozenset(methods))
+        if not reasons:
+            return None
+
+        types = "; ".join(f"in {name}, {reason}" for name, reason in reasons.items())
+        warning = INCOMPATIBLE_TYPES(request.method, participant=request.participant, types=types)
+        if self._disputed_types(request.participant).isdisjoint(reasons):
+            emit(warning)
+            return None
+        message = clean_text(f"the call was not sent: {warning}")
+        return AttemptResult(outcome=Outcome.WIRING_FAULT, message=message, reason="DESCRIPTOR_CONFLICT")
+
     def _drop_stale_results(self) -> None:
         """A lease that expires changes no result, because the remaining instances are among those that were checked."""
         if self._codes is not self._history.codes:
@@ -151,6 +187,7 @@ class VersionRouter:
             return
         self._generation = self._registry.generation
         self._undoubted.clear()
+        self._disputed_types.cache_clear()
 
     def _find_doubts(
         self, participant: str, versions: frozenset[str], method: str, direction: Direction, reads: tuple[Path, ...]

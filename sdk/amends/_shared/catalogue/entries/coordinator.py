@@ -104,3 +104,13 @@ OTHER_LEDGERS = WarningKind(
     "amends found no ledger of this application, and creates one, although the PostgreSQL database has others. If one"
     " of those holds your sagas, set `AMENDS_LEDGER_SCHEMA` to its schema.",
 )
+
+INCOMPATIBLE_TYPES = WarningKind(
+    "incompatible-types",
+    Level.NOTICE,
+    "amends.api",
+    "the step that calls {subject} has other protobuf types (here) than participant {participant} (there), so a value"
+    " could be lost: {types}. Give both the same version, such as by installing the package that matches the server",
+    "The saga and its participant have incompatible [copies of a type](operations.md#copies-of-a-type). Accept this"
+    " only if neither side ever sets the field.",
+)
