@@ -37,6 +37,11 @@ def warn_at_start(log: Any, event: str, warning: WarningText, field: str = "repa
     emit(warning, log=lambda text: log.warning(event, **fields, **{field: text}), repeat=True)
 
 
+def log_step_warning(warning: WarningText) -> None:
+    """Log a warning about the declaration of a step once, unless it is accepted."""
+    emit(warning, log=lambda text: get_logger("amends.api").warning("check the declaration of a step", problem=text))
+
+
 class _Logger:
     def __init__(self, name: str) -> None:
         self._name = name

@@ -18,6 +18,7 @@ class StripeMock(HTTPServer):
         payments: The parameters of each successful payment, by its id.
         statuses: The status in each answer about a payment. After the last one, it has succeeded.
         refunds: The id of each refunded payment.
+        refund_statuses: The status in each list of refunds. After the last one, the refund has succeeded.
     """
 
     def __init__(self):
@@ -29,6 +30,7 @@ class StripeMock(HTTPServer):
         self.keys = []
         self.payments = {}
         self.refunds = []
+        self.refund_statuses = iter(())
         self.answers = {}
 
     def pay(self, form):
@@ -42,7 +44,7 @@ class StripeMock(HTTPServer):
         if form["payment_intent"] in self.refunds:
             return 400, {"error": {"type": "invalid_request_error", "code": "charge_already_refunded"}}
         self.refunds.append(form["payment_intent"])
-        return 200, {"object": "refund", "id": "re_1"}
+        return 200, {"object": "refund", "id": "re_1", "status": "pending"}
 
     def search(self, query):
         if self.stale_searches:
@@ -74,6 +76,9 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if "/search" in self.path:
             self._reply(200, {"object": "search_result", "data": self.server.search(unquote(self.path))})
+        elif self.path.startswith("/v1/refunds?"):
+            refund = {"object": "refund", "status": next(self.server.refund_statuses, "succeeded")}
+            self._reply(200, {"object": "list", "data": [refund]})
         else:
             self._reply(200, {"object": "payment_intent", "status": next(self.server.statuses, "succeeded")})
 

@@ -98,7 +98,7 @@ def test_each_startup_problem_is_reported_and_the_saga_recovers(tickets):
     theatre = tickets.serve("python theatre.py")
     for job in (theatre, dev):
         job.wait_for("returned None instead of tickets.v1.HoldResponse")
-    assert f"Theatre.Hold ({tickets.folder / 'theatre.py'}:13)" in theatre.output
+    assert f"Theatre.Hold ({tickets.folder / 'theatre.py'}:14)" in theatre.output
     assert "returned None" in tickets.run("amends saga get ticket-1 --json")
     theatre.stop()
 

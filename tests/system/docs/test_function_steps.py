@@ -114,7 +114,7 @@ async def main():
     async with Rehearsal({"shop": [shipping]}) as rehearsal:
         async def send(sku):
             end = await rehearsal.run(post(sku))
-            print(getattr(end, "reason", "ok"), len(list(folder.glob("*"))))
+            print(getattr(end, "reason", "ok"), len(list(folder.glob("*.txt"))))
 
         await send("cup")
         os.environ["LABEL_FOLDER"] = "labels"

@@ -157,6 +157,24 @@ def test_payment_that_is_already_refunded_counts_as_undone(checkout, mock):
     assert mock.refunds == ["pi_1"]
 
 
+@pytest.mark.parametrize(
+    ("earlier_refunds", "first", "last", "state"),
+    [
+        ([], "pending", "succeeded", Saga.STATE_COMPENSATED),
+        ([], "requires_action", "succeeded", Saga.STATE_COMPENSATED),
+        ([], "pending", "failed", Saga.STATE_COMPENSATION_FAILED),
+        ([], "requires_action", "canceled", Saga.STATE_COMPENSATION_FAILED),
+        (["pi_1"], "pending", "failed", Saga.STATE_COMPENSATION_FAILED),
+    ],
+)
+def test_rollback_ends_only_when_its_refund_has_succeeded(checkout, mock, earlier_refunds, first, last, state):
+    mock.refunds += earlier_refunds
+    mock.refund_statuses = chain(repeat(first, 12), repeat(last))
+
+    assert checkout(cancels=True).state == state
+    assert mock.refunds == ["pi_1"]
+
+
 def test_refused_connection_needs_no_lookup_or_refund(checkout):
     saga = checkout(is_up=False, cancels=True)
     assert saga.state == Saga.STATE_COMPENSATED

@@ -23,7 +23,6 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from amends._shared import headers
-from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.coordinator import INCOMPATIBLE_TYPES
 from amends._shared.payloads.rules import field_rule
 from amends_coordinator.core.model.answer import AttemptResult
@@ -37,6 +36,7 @@ from amends_coordinator.definitions.versions.differences import (
     request_differences,
     response_difference,
 )
+from amends_coordinator.logger import log_step_warning
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.participants import capable_instances
@@ -173,7 +173,7 @@ class VersionRouter:
         types = "; ".join(f"in {name}, {reason}" for name, reason in reasons.items())
         warning = INCOMPATIBLE_TYPES(request.method, participant=request.participant, types=types)
         if self._disputed_types(request.participant).isdisjoint(reasons):
-            emit(warning)
+            log_step_warning(warning)
             return None
         message = clean_text(f"the call was not sent: {warning}")
         return AttemptResult(outcome=Outcome.WIRING_FAULT, message=message, reason="DESCRIPTOR_CONFLICT")

@@ -6,8 +6,10 @@ import tempfile
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
+import grpc
 import pytest
 from grpc import StatusCode
 
@@ -38,13 +40,26 @@ OPTIONS = {
 # The names are new, so "it exists" can only mean that the proxy has repeated the request.
 EXISTS = Codes(removed_rejected=[StatusCode.FAILED_PRECONDITION])
 sagas = Service("teams.Provisioning", barrier=False)
+stubs = SimpleNamespace(auth=None)  # The test sets it when etcd runs.
+
+
+@sagas.step(read_only=True)
+async def find_role(name: str) -> pb.Reply:
+    try:
+        await stubs.auth.RoleGet(pb.RoleName(role=name), timeout=30)
+    except grpc.RpcError as error:
+        if error.code() == StatusCode.FAILED_PRECONDITION:
+            raise Rejected("no such role", code=StatusCode.NOT_FOUND) from error
+        raise
+    return pb.Reply()
 
 
 @sagas.saga(timeout=timedelta(minutes=10))
 async def provision(saga: RunningSaga, team: int, is_approved: bool) -> None:
     await saga.call(
         RoleAdd(name=f"team-{team}"),
-        codes=EXISTS,
+        codes=Codes(already_done=[StatusCode.FAILED_PRECONDITION]),
+        lookup=find_role(f"team-{team}"),
         compensation=RoleDelete(role=f"team-{team}"),
         nothing_to_undo_codes=[StatusCode.FAILED_PRECONDITION],
         **OPTIONS,

@@ -13,7 +13,7 @@ from tests.support.api.samples import files_of
 from tests.support.kubernetes import etcd_command
 from tests.support.processes import free_port, spawn
 from tests.support.scenarios.coordinator import in_process_coordinator
-from tests.system.sagas.etcd.provisioning import BEFORE, PROVISIONED, add_team, audit, pb, provision, sagas
+from tests.system.sagas.etcd.provisioning import BEFORE, PROVISIONED, add_team, audit, pb, provision, rpc, sagas, stubs
 from tests.system.sagas.etcd.proxy import FAULTS, FaultyProxy
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -29,6 +29,7 @@ async def run_saga(tmp_path):
     async with AsyncExitStack() as stack:
         stack.enter_context(spawn(etcd_command(tmp_path, f"http://{address}"), env={}))
         etcd = await stack.enter_async_context(grpc.aio.insecure_channel(address))
+        stubs.auth = rpc.AuthStub(etcd)
 
         proxy = FaultyProxy(etcd)
         server = grpc.aio.server(handlers=[proxy])
@@ -65,7 +66,7 @@ async def test_approved_team_gets_everything_or_nothing(run_saga):
         end, holdings = await run_saga(fault, position, is_approved=True)
 
         # Without a lookup, a create whose only success was never seen must be undone.
-        is_undone = call in ("RoleAdd", "LeaseGrant") and fault in ("lose reply", "repeat")
+        is_undone = call == "LeaseGrant" and fault in ("lose reply", "repeat")
         assert type(end) is (Compensated if is_undone else Committed), case
         assert end.unproven == is_undone, case
         assert holdings == (BEFORE if is_undone else PROVISIONED), case
