@@ -18,7 +18,7 @@ class Duplicate(NoFault):
     copies = []
 
     async def call(self, site, send):
-        if site.step == "work" and site.direction == "ACTION":
+        if site.step == "work" and not self.copies:
             self.copies.append(send)
         return await send()
 

@@ -638,14 +638,19 @@ def ends_are_final(move: Move) -> Iterator[str]:
         yield "the saga has become unproven, and does not say why"
     if before.links and not set(before.links.assumptions).issubset(assumptions):
         yield "the saga has lost an assumption"
-    for name, step in assumptions:
-        if name not in ("UNKNOWN_ACTION_UNDONE", "OWN_RESOURCE_REMOVED") or ("NO_OTHER_OWNER", step) in assumptions:
-            continue
-        attempts = saga.intent(step, Direction.ACTION).attempts
-        if saga.state.ended and any(attempt.status_code == "ALREADY_EXISTS" for attempt in attempts):
-            yield f"{step} has met a conflict, and its assumption does not say so"
     if saga.state.ended is (saga.ended_time is None):
         yield "ended_time does not match the state"
+
+
+def conflicts_are_reported(move: Move) -> Iterator[str]:
+    """A saga that has compensated a step after ALREADY_EXISTS says that another owner's resource may be gone."""
+    saga = move.saga
+    assumptions = saga.links.assumptions if saga.links and saga.state.ended else ()
+    for name, step in assumptions:
+        if name in ("UNKNOWN_ACTION_UNDONE", "OWN_RESOURCE_REMOVED") and ("NO_OTHER_OWNER", step) not in assumptions:
+            attempts = saga.intent(step, Direction.ACTION).attempts
+            if any(attempt.status_code == "ALREADY_EXISTS" for attempt in attempts):
+                yield f"{step} has met a conflict, and its assumption does not say so"
 
 
 def accepted_aborts_are_kept(move: Move) -> Iterator[str]:
@@ -747,6 +752,7 @@ def termination_marks_parked_calls(move: Move) -> Iterator[str]:
 COMMON_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S1", intent_first),
     ("S2", one_key),
+    ("S4", conflicts_are_reported),
     ("S6", point_of_no_return_holds),
     ("S8", ends_are_final),
     ("S10", accepted_aborts_are_kept),
