@@ -73,8 +73,8 @@ class DeadLetterNotice:
     """The participant's reason code in the last attempt, such as "CARD_EXPIRED". Empty if it gave none."""
 
 
-class _Result:
-    """Supplies the default of a field that the pickle of an earlier release lacks."""
+class _DefaultsForOldPickles:
+    """Supplies the default of a field that the pickle of an earlier release lacks. A new field must come last."""
 
     __slots__ = ()
 
@@ -87,7 +87,7 @@ class _Result:
 
 
 @dataclass(frozen=True, slots=True)
-class Committed(_Result, Generic[Out_co]):
+class Committed(_DefaultsForOldPickles, Generic[Out_co]):
     """Every step succeeded, was skipped, was resolved by an operator, or is listed in `failed_steps`."""
 
     saga_id: str
@@ -111,7 +111,7 @@ class Committed(_Result, Generic[Out_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Compensated(_Result):
+class Compensated(_DefaultsForOldPickles):
     """The saga was rolled back. Every step that may have taken effect was compensated."""
 
     saga_id: str
@@ -134,7 +134,7 @@ class Compensated(_Result):
 
 
 @dataclass(frozen=True, slots=True)
-class CompensationFailed(_Result):
+class CompensationFailed(_DefaultsForOldPickles):
     """The rollback cannot continue without an operator."""
 
     saga_id: str

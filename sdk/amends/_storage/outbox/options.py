@@ -6,18 +6,17 @@ from dataclasses import dataclass, fields
 from datetime import timedelta
 
 from amends._storage.outbox.errors import OutboxUseError
+from amends.results import _DefaultsForOldPickles  # pyright: ignore[reportPrivateUsage] - hidden from users only
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RelayOptions:
+class RelayOptions(_DefaultsForOldPickles):
     """Timeouts and limits of a relay."""
 
     poll_interval: timedelta = timedelta(milliseconds=500)
     """How often to poll for events from other processes. Local commits wake the relay at once."""
     publish_timeout: timedelta = timedelta(seconds=5)
     """How long the broker may take for one event before the relay retries it."""
-    read_timeout: timedelta = timedelta(seconds=1)
-    """How long a request for a missing saga waits while the relay searches the outbox for its start."""
     initial_delay: timedelta = timedelta(milliseconds=100)
     """The first retry delay. It doubles after each failure, and half of it is random."""
     maximum_delay: timedelta = timedelta(seconds=60)
@@ -30,6 +29,8 @@ class RelayOptions:
     """How many keys to deliver concurrently. Retries use at most half."""
     held_keys_limit: int = 1_000
     """How many keys may wait for a retry. At this limit, the relay starts no new deliveries."""
+    read_timeout: timedelta = timedelta(seconds=1)
+    """How long a request for a missing saga waits while the relay searches the outbox for its start."""
 
     def __post_init__(self) -> None:
         for field in fields(self):
