@@ -1,12 +1,10 @@
-"""`make bench-status`: measures one poll of a saga's status, and of the whole saga, by the saga's size."""
+"""`make bench-status`: measures the CPU time of one poll of a saga's status, and of the whole saga."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import statistics
 import tempfile
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -15,9 +13,9 @@ from functools import partial
 from pathlib import Path
 
 from amends import ParticipantServer, RunningSaga, Service
-from benchmarks.measuring import Figures, publish
+from benchmarks.measuring import Figures, cpu_s, publish
 from benchmarks.scratch import scratch
-from benchmarks.testbed import Testbed, has_postgres
+from benchmarks.testbed import Node, Testbed, has_postgres
 
 DAY = timedelta(days=1)
 CASES = {"10_steps": (10, 0), "1000_steps": (1_000, 0), "10_steps_large": (10, 500_000)}
@@ -45,13 +43,13 @@ async def job(saga: RunningSaga, step_count: int, ballast: bytes) -> None:
     await saga.sleep("polled", DAY)
 
 
-async def median_ms(poll: Callable[[], Awaitable[object]], count: int) -> float:
-    durations_s = []
+async def cpu_ms(node: Node, poll: Callable[[], Awaitable[object]], count: int) -> float:
+    """Return the CPU time that one poll costs the node and its database."""
+    pids = [node.process.pid, *node.other_pids.get("database", ())]
+    before_s = sum(map(cpu_s, pids))
     for _ in range(count):
-        began_s = time.perf_counter()
         await poll()
-        durations_s.append(time.perf_counter() - began_s)
-    return statistics.median(durations_s) * 1e3
+    return (sum(map(cpu_s, pids)) - before_s) / count * 1e3
 
 
 async def measure(database: str, cases: dict[str, tuple[int, int]], poll_count: int) -> Figures:
@@ -72,14 +70,14 @@ async def measure(database: str, cases: dict[str, tuple[int, int]], poll_count: 
             handle = await node.clients[0].start(job(step_count, b"x" * size_bytes))
             while (await handle.status(Phase)).value is None:  # noqa: ASYNC110 - a watch would read the whole saga
                 await asyncio.sleep(0.2)
-            figures[f"status_ms_{database}_{name}"] = await median_ms(partial(handle.status, Phase), poll_count)
-            figures[f"get_ms_{database}_{name}"] = await median_ms(handle.get, poll_count // 10)
+            figures[f"status_ms_{database}_{name}"] = await cpu_ms(node, partial(handle.status, Phase), poll_count)
+            figures[f"get_ms_{database}_{name}"] = await cpu_ms(node, handle.get, poll_count // 20)
         return figures
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--polls", type=int, default=300, help="of each status; the whole saga gets a tenth")
+    parser.add_argument("--polls", type=int, default=300, help="of each status; the whole saga gets a twentieth")
     options = parser.parse_args()
 
     figures: Figures = {}
