@@ -62,6 +62,7 @@ def test_each_rehearsal_gets_a_warning_that_the_process_has_logged():
         ("flask-context:buy", False),
         ("flask-context:pay", False),
         ("attempts-exceed-budget, flask-context: buy.pay", False),
+        ("flask-context:Pay", False),
         ("flask-context:sell.pay", True),
         ("flask-context:pa", True),
         ("attempts-exceed-budget", True),
@@ -74,7 +75,7 @@ def test_code_is_accepted_everywhere_or_at_a_name(accepted, is_logged, by_variab
         accept_warnings(accepted)
     lines = []
 
-    emit(MISTAKE("buy.pay"), log=lines.append)
+    emit(MISTAKE("buy.pay_2"), log=lines.append)
 
     assert bool(lines) == is_logged
 

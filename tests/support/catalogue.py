@@ -1,4 +1,4 @@
-"""A pytest plugin for the catalogue of warnings: the marker `provokes`, and a fresh memory of warnings for each test."""
+"""A pytest plugin for the catalogue of warnings: the marker `provokes`, and a fresh memory for each test."""
 
 from __future__ import annotations
 

@@ -6,10 +6,9 @@ coordinator calls it before it stores a JSON payload. Without `built_by`, it ask
 
 from __future__ import annotations
 
-import logging
 from abc import ABC, abstractmethod
 from copy import deepcopy
-from functools import cache, partial
+from functools import partial
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING
 
@@ -17,14 +16,14 @@ from amends._definition.payloads import codec_of
 from amends._definition.payloads.codec import Codec
 from amends._definition.payloads.derive import known_codecs
 from amends._shared.builders import builder_rpc
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import JSON_SKIPS_CODE
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from google.protobuf.descriptor import ServiceDescriptor
-
-log = logging.getLogger("amends.definition")
 
 
 class BaseService(ABC):
@@ -73,20 +72,14 @@ def codec_named(message_name: str) -> Codec | None:
     return None
 
 
-@cache
 def warn_of_skipped_code(saga: str, payload_class: type) -> None:
-    """Warn once of the code in an input or signal class that JSON would bypass."""
+    """Warn of the code in an input or signal class that JSON would bypass."""
     codec = codec_of(payload_class)
     if codec is None:
         return
     if skipped := dict.fromkeys(_skipped_code(codec)):  # in order, without repeats
-        log.warning(
-            "saga %r: JSON for %s may skip %s, and then keep a wrong value."
-            " Declare Saga(..., built_by=service) to have that service run the class's constructor",
-            saga,
-            payload_class.__name__,
-            " and ".join(skipped),
-        )
+        name = payload_class.__name__
+        emit(JSON_SKIPS_CODE(f"{saga}.{name}", saga=saga, payload=name, code=" and ".join(skipped)))
 
 
 def _skipped_code(codec: Codec) -> Iterator[str]:

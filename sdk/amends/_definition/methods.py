@@ -17,6 +17,7 @@ from amends._definition.parameters import NO_INPUT
 from amends._definition.payloads import message_class
 from amends._definition.templates import Template, make_template, template_of
 from amends._definition.unused_calls import DropWarning, drop_warning, note_used, unused_in_run
+from amends._shared.catalogue.entries.steps import STEP_NOT_RUN
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 
@@ -61,7 +62,7 @@ class Call(Generic[Req, Res]):
     def __bool__(self) -> bool:
         if self.drop_warning and self.drop_warning.is_plain:  # `if reserve(sku):` would take the call for a result.
             note_used(self)
-            raise TypeError(self.drop_warning.text)
+            raise TypeError(STEP_NOT_RUN.text.format(subject=self.drop_warning.name))
         return True
 
     def __post_init__(self) -> None:

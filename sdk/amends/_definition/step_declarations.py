@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any, Literal, TypedDict
 
 from amends._definition.options import Retry, check_duration, check_type
 from amends._definition.step_names import snake_case
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import TIMEOUT_OVER_AN_HOUR
 from amends._shared.long_steps import LONGEST_TIMEOUT, SHORTEST_HEARTBEAT
 from amends.errors import AmendsError, DefinitionError
-
-log = logging.getLogger("amends.definition")
 
 LOST_REPLY_ERRORS = (TimeoutError, ConnectionResetError)
 """After these, the other system may have done the work."""
@@ -54,7 +53,7 @@ def check_declaration(step: str, options: Mapping[str, Any]) -> None:
 def warn_of_long_timeout(step: str, timeout: timedelta | None) -> None:
     """This is no error, because each call may override the timeout, or no saga may call the step."""
     if timeout is not None and timeout > LONGEST_TIMEOUT:
-        log.warning("step %s: a saga cannot use its timeout of %s. %s", step, timeout, _TIMEOUT_ADVICE)
+        emit(TIMEOUT_OVER_AN_HOUR(step, timeout=timeout, advice=_TIMEOUT_ADVICE))
 
 
 def _check_heartbeat(step: str, heartbeat: timedelta | None, timeout: timedelta) -> None:

@@ -9,7 +9,6 @@ A function takes its arguments in one of two ways:
 
 from __future__ import annotations
 
-import logging
 import re
 from abc import ABCMeta
 from collections.abc import Callable, Mapping, Sequence
@@ -22,9 +21,9 @@ from amends._definition.parameters import RESPONSE, Parameters, is_session
 from amends._definition.payloads import is_payload_class, message_class
 from amends._definition.proto_files import camel_case
 from amends._definition.signatures import has_self, hints_fit, signature_of
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import SESSION_ANNOTATION
 from amends.errors import DefinitionError
-
-log = logging.getLogger("amends.definition")
 
 _NEEDS_SESSION = "must take `session: Session` or `AsyncSession`, under any name and only once"
 
@@ -62,9 +61,7 @@ class StepSignature:
         if needs_session and not takes_session:
             raise DefinitionError(f"transaction {self._name} {_NEEDS_SESSION}")
         if is_session_last and _is_unlike_session(declared[1].annotation):
-            log.warning(
-                "transaction %s gets its session in `%s`, so annotate that as a Session", self._name, declared[1]
-            )
+            emit(SESSION_ANNOTATION(self._name, parameter=declared[1]))
 
         arguments = declared
         if takes_session:

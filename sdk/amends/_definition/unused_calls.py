@@ -9,11 +9,13 @@ import inspect
 import warnings
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, NoReturn, TypeAlias
 from weakref import ref
 
-from amends._shared.step_warnings import current_warn
+from amends._shared.catalogue.emitting import Collector, current_collector, emit
+from amends._shared.catalogue.entries.steps import STEP_NOT_RUN
+from amends._shared.current_step import step_variable
 
 WeakCalls: TypeAlias = list[tuple[ref[object], str]]
 
@@ -48,28 +50,28 @@ class DropWarning:
             they now run nothing.
     """
 
-    def __init__(self, name: str, warn: Callable[[str], None] | None, *, is_plain: bool) -> None:
-        self.text = (
-            f"{name}(...) only describes a call, and runs nothing: pass it to a saga or a client. To run a step's code,"
-            " call its `function`"
-        )
+    def __init__(self, name: str, step: Any, *, is_plain: bool) -> None:
+        self.name = name
         self.is_plain = is_plain
-        self._warn = warn
+        self._saga_id: str = "" if step is None else step.saga_id
+        self._collector = current_collector.get()
         self.is_armed = unused_in_run.get() is None  # A saga function reports its unused calls itself.
 
     def __del__(self) -> None:
         if not self.is_armed:
             return
-        if self._warn:
-            self._warn(self.text)
+        if self._saga_id:
+            emit(STEP_NOT_RUN(self.name), saga_id=self._saga_id, collector=self._collector, repeat=True)
         else:
-            warnings.warn(self.text, RuntimeWarning, stacklevel=2)
+            # Python's filters decide whether this repeats, and it counts in no rehearsal, so it gets its own collector.
+            warning = STEP_NOT_RUN(self.name)
+            emit(warning, collector=Collector(), log=partial(warnings.warn, category=RuntimeWarning, stacklevel=3))
 
 
 def drop_warning(name: str, *, is_plain: bool = False) -> DropWarning | None:
     """In a step, every call needs a warning: the step may raise, or drop the call in a task that outlives it."""
-    warn = current_warn()
-    return DropWarning(name, warn, is_plain=is_plain) if warn or is_plain else None
+    step = step_variable.get(None)
+    return DropWarning(name, step, is_plain=is_plain) if step or is_plain else None
 
 
 def note_described(call: object, step: str) -> None:

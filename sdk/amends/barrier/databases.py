@@ -13,12 +13,13 @@ from sqlalchemy import Connection, Engine, event, exc
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import OUTER_TRANSACTION
 from amends._storage.barrier.errors import (
     BarrierUseError,
     pool_exhausted,
     translate_driver_error,
     unreachable,
-    warn_once,
 )
 from amends._storage.barrier.replication import CancelledWaits
 from amends._storage.barrier.store import POOL_WAIT_SHARE, Store, check_database
@@ -39,10 +40,6 @@ T = TypeVar("T")
 
 _CREATE_TABLES = (
     "create them with barrier.TABLES.create_all(engine), or add barrier.TABLES to Alembic's target_metadata and migrate"
-)
-_OUTER_TRANSACTION = (
-    "the barrier's session is inside an outer transaction, so a step is reported as done before it is durable. Bind "
-    'the session to an engine. In a test, pass join_transaction_mode="create_savepoint", so that a step can roll back'
 )
 
 _WRITE = BARRIER.update()
@@ -74,7 +71,7 @@ def connection_of(session: Session) -> Connection:
 
     if not session.in_transaction():
         if isinstance(bind, Connection) and bind.in_transaction() and session.join_transaction_mode != "control_fully":
-            warn_once(_OUTER_TRANSACTION)  # Test suites run steps like this, so it is not refused.
+            emit(OUTER_TRANSACTION(""))  # Test suites run steps like this, so it is not refused.
         session.begin()  # for sessions with autobegin=False
 
     connection = session.connection(bind_arguments={"bind": bind})

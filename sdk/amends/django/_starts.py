@@ -12,6 +12,8 @@ from django.db import Error, connections
 from amends._client.start_requests import StartOptions
 from amends._definition.methods import Call
 from amends._definition.parameters import NO_INPUT
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import TEST_ONLY_TRANSACTION
 from amends._storage.barrier.effect import GuardedEffect
 from amends._storage.barrier.guards import current_block
 from amends._storage.outbox.errors import OutboxUseError
@@ -103,14 +105,14 @@ def _warn_if_only_a_test_is_atomic(alias: str) -> None:
     """Django marks the blocks of a `TestCase`, for its own check of `atomic(durable=True)`."""
     connection = connections[alias]
     marks = [getattr(block, "_from_testcase", False) for block in connection.atomic_blocks]
-    if not (marks and all(marks) and connection.settings_dict["AUTOCOMMIT"]):
-        return
-    message = (
-        f"the only transaction on database {alias!r} is the TestCase's, so start_saga would raise OutboxUseError in "
-        "production. Call it inside transaction.atomic()"
-    )
+    if marks and all(marks) and connection.settings_dict["AUTOCOMMIT"]:
+        emit(TEST_ONLY_TRANSACTION(alias), log=_warn_at_caller, repeat=True)
+
+
+def _warn_at_caller(message: str) -> None:
+    """Issue a `RuntimeWarning` at the line that calls `start_saga`."""
     try:
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        warnings.warn(message, RuntimeWarning, stacklevel=5)
     except RuntimeWarning:  # A filter that turns warnings into errors must not fail the test.
         log.warning(message)
 

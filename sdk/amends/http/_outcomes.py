@@ -7,7 +7,6 @@ body or the text of an httpx error may hold a secret.
 from __future__ import annotations
 
 import inspect
-import logging
 import os
 import re
 import socket
@@ -16,13 +15,14 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
-from functools import lru_cache
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import grpc
 import httpx
 
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import GONE_IN_ACTION, HTTP_202
 from amends.http._exchange import StoppedError
 from amends.http._libraries import classes, library_of
 from amends.participant.context import Direction
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from amends.http._exchange import Exchange
     from amends.http._options import SendOptions
 
-log = logging.getLogger("amends.http")
 
 _NOT_CONNECTED = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError")
 _MISSING = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.GONE})
@@ -104,20 +103,6 @@ def unsent(what: str, error: BaseException, token_response: httpx.Response | Non
     return WiringFault(f"{text}; check the request's arguments and the client's credentials")
 
 
-@lru_cache(maxsize=256)
-def _warn_once_of_202(what: str) -> None:
-    log.warning("%s returned 202, which is an unknown outcome. If it means success, pass succeeded={202}", what)
-
-
-@lru_cache(maxsize=256)
-def _warn_once_of_gone(what: str) -> None:
-    log.warning(
-        "gone= has no effect on %s, which is sent by an action. To accept the API's 404 there, pass the predicate as "
-        "rejected=, and catch Rejected",
-        what,
-    )
-
-
 class Classifier:
     """Applies the caller's description of an API to one exchange."""
 
@@ -131,7 +116,7 @@ class Classifier:
     def classify(self, exchange: Exchange) -> Result:
         """Return the response of a success, or the exception that reports any other outcome."""
         if self._direction is Direction.ACTION and self._options.get("gone") is not None:
-            _warn_once_of_gone(describe(exchange.method, exchange.url, None))
+            emit(GONE_IN_ACTION(describe(exchange.method, exchange.url, None)))
 
         response = exchange.response
         error = exchange.error
@@ -158,7 +143,7 @@ class Classifier:
         is_polled = self._options.get("polled")
         hint = "pass succeeded={202} if that means success"
         if not is_polled:
-            _warn_once_of_202(describe(exchange.method, exchange.url, None))
+            emit(HTTP_202(describe(exchange.method, exchange.url, None)))
         if self._direction is Direction.COMPENSATION and not self._options.get("use_action_key"):
             return self._unknown(response, f"so the work is not undone yet; {hint}")
         if is_polled:

@@ -23,7 +23,9 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session
 
 from amends._shared import engine_events
-from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of, warn_once
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import OUTBOX_AUTOCOMMIT, OUTBOX_OUTER_COMMIT
+from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.store import wake_relays
 from amends.barrier import binds
@@ -176,10 +178,7 @@ def _insert(session: Session, rows: list[Row]) -> None:
     connection = session.connection(bind_arguments=dict(ROUTING))
     binds.commit_order(session).commit_last(connection)
     if binds.is_autocommit(connection):
-        warn_once(
-            "this session's connection is in AUTOCOMMIT, so outbox events are not atomic with its work: change the "
-            "engine's isolation_level"
-        )
+        emit(OUTBOX_AUTOCOMMIT(""))
 
     if connection.dialect.name == "postgresql":
         for lock in sorted({_lock(row["key"]) for row in rows}):
@@ -226,10 +225,7 @@ def _warn_of_outer_commit(connection: Connection) -> None:
     """This is not refused, because the session may still commit its events, or may have dropped their work too."""
     outer = connection.get_transaction()
     if outer is not None and outer in _OUTER_QUEUES and _OUTER_QUEUES[outer].unwritten():
-        warn_once(
-            "a Connection committed without its session's outbox events, so they may be lost: call session.commit() "
-            "first"
-        )
+        emit(OUTBOX_OUTER_COMMIT(""))
 
 
 engine_events.listen(commit=_warn_of_outer_commit)

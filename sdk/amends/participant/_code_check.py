@@ -11,6 +11,8 @@ from amends._connection.channel import require_response
 from amends._definition.descriptors import descriptor_of, descriptor_set
 from amends._definition.saga import declared_outputs
 from amends._definition.waits import declaring_sagas
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import INCOMPATIBLE_CODE
 from amends._shared.formats import cut
 from amends._shared.payloads.rules import class_rules
 from amends.errors import CredentialsError
@@ -45,7 +47,7 @@ async def log_incompatibilities(registry: RegistryServiceStub, code: RegisterPar
         return
 
     for line in finding_lines(response.incompatibilities):
-        log.warning("%s", line)
+        emit(INCOMPATIBLE_CODE(line))
 
 
 def add_declared_sagas(request: ListIncompatibilitiesRequest) -> None:

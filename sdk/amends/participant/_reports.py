@@ -7,17 +7,17 @@ import math
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import lru_cache
 from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import DecodeError
 
 from amends._definition.payloads import Reading, from_message, message_class, to_message
 from amends._definition.payloads.public_json import public_json
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import CHECKPOINT_MISMATCH, UNWATCHED_REPORTS
 from amends._shared.long_steps import CHECKPOINT_LIMIT_BYTES
 from amends.errors import DefinitionError, UnreadablePayloadError, WrongMessageError
 from amends.internal.v1alpha1.long_step_service_pb2 import WatchAttemptResponse
-from amends.participant._wire import log
 from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, StepStopped, TryLater, leaves_of
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class Reports:
             self._store(progress, checkpoint)
             self._reported_s = now_s
         if self.heartbeat_s and not self._is_watched and now_s - self._began_s > UNWATCHED_S:
-            _warn_of_unwatched(self._step)
+            emit(UNWATCHED_REPORTS(self._step))
 
         if self.has_raised or self.must_stop or has_call_ended or now_s >= self._permit_end_s:
             self.has_raised = True
@@ -146,7 +146,7 @@ class Reports:
         try:
             return from_message(kind, message_type.FromString(self.checkpoint), Reading.UNDO)
         except (DecodeError, UnreadablePayloadError):
-            log.warning("the checkpoint of step %s does not fit %r, so the step begins again", self._step, kind)
+            emit(CHECKPOINT_MISMATCH(self._step, kind=kind), repeat=True)
             return None
 
     def watch(self, request: WatchAttemptRequest) -> None:
@@ -198,14 +198,3 @@ class Reports:
 def _is_clean_stop(error: BaseException) -> bool:
     """Whether a stopped handler raised nothing but that stop, or a refusal. A task group may have wrapped it."""
     return all(isinstance(leaf, StepStopped | NotDone) for leaf in leaves_of(error))
-
-
-@lru_cache(maxsize=256)
-def _warn_of_unwatched(step: str) -> None:
-    log.warning(
-        "no coordinator asks for the reports of step %s, so a rollback cannot stop it, and a restart may repeat its "
-        "work. That is expected if its saga began before the step had heartbeat=, or on a coordinator of release "
-        "0.9.0. If it blocks the event loop, make it a `def` step. Otherwise let calls of "
-        "amends.internal.v1alpha1.LongStepService through your proxy and interceptors. This is logged once",
-        step,
-    )

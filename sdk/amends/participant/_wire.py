@@ -20,6 +20,8 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
 from amends._shared import headers
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import REJECTION_METADATA_DROPPED, TRAILERS_DROPPED
 from amends._shared.long_steps import STOPPED
 from amends._shared.metadata import fit_metadata
 from amends.participant.errors import Contention, OutcomeUnknownError, Rejected, TryLater
@@ -74,7 +76,7 @@ def _with_reason(refusal: Rejected, participant: str, code: grpc.StatusCode, tex
     info = error_details_pb2.ErrorInfo(domain=participant, reason=reason)
     info.metadata.update(fit_metadata(refusal.metadata, METADATA_LIMIT_BYTES))
     if len(info.metadata) < len(refusal.metadata):
-        log.warning("dropped entries of a rejection's metadata to stay within %d bytes", METADATA_LIMIT_BYTES)
+        emit(REJECTION_METADATA_DROPPED(reason, limit=METADATA_LIMIT_BYTES))
     if info.metadata:
         text = _cut_message(text, TEXT_LIMIT_BYTES // 2)
     return status(code, text, trailers, info)
@@ -157,7 +159,7 @@ def fit(text: str, trailers: Iterable[Pair]) -> tuple[str, Trailers]:
         dropped.append(max(pairs, key=_drop_order))
         pairs.remove(dropped[-1])
     if dropped:
-        log.warning("dropped trailers to stay within %d bytes: %s", TRAILERS_LIMIT_BYTES, ", ".join(dict(dropped)))
+        emit(TRAILERS_DROPPED(", ".join(dict(dropped)), limit=TRAILERS_LIMIT_BYTES))
     return text, tuple(pairs)
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, TypeVar, c
 
 from amends._definition.proto_files import method_messages
 from amends._shared import headers
+from amends._shared.current_step import step_variable
 from amends._shared.headers import (
     ACTION_KEY,
     ACTION_KEY_UUID,
@@ -34,7 +35,6 @@ from amends._shared.headers import (
     STEP,
     STEP_TIME,
 )
-from amends._shared.step_warnings import step_variable
 from amends.errors import DefinitionError
 from amends.participant._reports import Reports
 from amends.participant._wire import cut_utf8

@@ -26,6 +26,8 @@ from amends._connection.failover import FailoverChannel
 from amends._connection.patched_runtimes import refuse_green_threads
 from amends._connection.poller import hide_spurious_wakeups
 from amends._definition.payloads.declarations import payload_classes
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import NO_CAPACITY
 from amends._shared.tls.errors import tls_cause
 from amends._shared.tracing import untraced
 from amends.errors import CredentialsError
@@ -49,10 +51,6 @@ DEFAULT_LEASE_S = 30.0
 MIN_RENEWAL_S = 0.05
 RECONNECT_RENEWAL_S = 0.5
 """The minimum interval between renewals caused by lost connections. A proxy may disconnect after every call."""
-NO_CAPACITY = (
-    "participant %s registers without capacity=. In a burst, calls can time out in its gRPC server's queue and run "
-    "again. Give its Announcer and interceptor the most calls that it can run at once, or capacity=0 for no limit"
-)
 ADVICE = {
     grpc.StatusCode.UNAUTHENTICATED: "pass valid credentials=; ",
     grpc.StatusCode.UNAVAILABLE: "start a coordinator there (`amends dev`) or correct coordinator=; ",
@@ -141,7 +139,7 @@ class Announcer:
         if self._running is not None:
             raise InvalidParticipantError(f"the announcer of participant {self._request.name} is already started")
         if not self._has_capacity:
-            log.warning(NO_CAPACITY, self._request.name)
+            emit(NO_CAPACITY(self._request.name))
         self._running = Registration(self._request, coordinator=self._coordinator, credentials=self._credentials)
 
     async def announced(self) -> None:

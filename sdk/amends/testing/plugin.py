@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import pytest
 
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.rehearsals import IGNORED_MARK_ARGUMENT
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
 
 if TYPE_CHECKING:
@@ -155,8 +157,8 @@ def _warn_of_ignored(mark: pytest.Mark, metafunc: pytest.Metafunc) -> None:
     ignored = [repr(argument) for argument in mark.args if isinstance(argument, int)]
     ignored += [f"{keyword}=" for keyword in mark.kwargs if keyword not in ("sample", "every")]
     if ignored:
-        message = f"{MARK} ignores {', '.join(ignored)}: it takes matrices, and either sample= or every="
-        metafunc.definition.warn(pytest.PytestWarning(message))
+        warning = IGNORED_MARK_ARGUMENT(metafunc.definition.name, mark=MARK, arguments=", ".join(ignored))
+        emit(warning, log=lambda text: metafunc.definition.warn(pytest.PytestWarning(text)), repeat=True)
 
 
 def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
@@ -237,12 +239,14 @@ def pytest_runtest_makereport(
 
 
 def _notes_of(item: pytest.Function, case: MatrixCase) -> Iterator[tuple[str, str]]:
+    from amends.testing._matrix.report import warning_lines
+
     test = item.originalname
     result = case.result
     if result is None:
         return
 
-    yield from ((WARNING, f"warning: {warning}") for warning in result.warnings)
+    yield from ((WARNING, line) for line in warning_lines(result))
     yield from ((NOT_RUN, f"{test}: {note}") for note in (*result.notes, result.skip_reason) if note)
     yield from ((ACCEPTED, step) for part in result.parts or (result,) for step in part.accepted_steps)
     if result.consistent and not (result.met or result.skip_reason):

@@ -29,7 +29,7 @@ from amends._shared.modules import is_existing_file, is_path, module_name, split
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
 from amends.testing._matrix.cases import baseline_of
 from amends.testing._matrix.matrix import NOT_RESET, AnyMatrix, is_matrix
-from amends.testing._matrix.report import error_result
+from amends.testing._matrix.report import error_result, warning_lines
 from amends.testing._matrix.selection import Selection
 from amends.testing._matrix.summary import FailedCase, ProgressLines, accepted_lines, failed_case, finding_lines
 
@@ -65,7 +65,7 @@ class JobResult:
     consistent: bool
     met: bool
     skip_reason: str
-    warnings: tuple[str, ...]
+    warning_lines: list[str]
     notes: tuple[str, ...]
     accepted_steps: tuple[str, ...]
     failures: list[FailedCase]
@@ -109,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _print(f"{import_path}: every case was skipped, so this run proves nothing")
     if options.workers > 1 and passed_count < len(judged):
         _print(SHARED_DATABASE)
-    if warnings := sorted({f"warning: {warning}" for _, result in results for warning in result.warnings}):
+    if warnings := sorted({line for _, result in results for line in result.warning_lines}):
         _print("\n".join(("", f" {WARNINGS_TITLE} ".center(80, "="), *warnings, "")))
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={passed_count}")
@@ -185,7 +185,7 @@ def run_job(job: Job) -> JobResult:
         result.consistent,
         result.met,
         result.skip_reason,
-        result.warnings,
+        warning_lines(result),
         result.notes,
         result.accepted_steps,
         failures,

@@ -113,6 +113,7 @@ async def test_dumpdata_skips_the_tables_that_the_migration_skipped(tmp_path, mo
         assert json.loads(await manage("dumpdata", database=alias, use_base_manager=use_base_manager)) == []
 
 
+@pytest.mark.provokes("test-only-transaction")
 async def test_start_that_only_a_test_case_makes_atomic_warns(tmp_path, caplog):
     def test():
         case = type("Case", (TestCase,), {"databases": {alias}})

@@ -9,7 +9,6 @@ from django.db import connections, transaction
 from sqlalchemy import text
 
 from amends import Committed, Retry, Saga, SyncSagaClient, embedded
-from amends._client import sync_client
 from tests.support.barrier.declared_step import Sale, declared_service, sell_ticket
 from tests.support.barrier.django_participant import DjangoSession, django_database_at
 from tests.support.django_app import in_thread
@@ -20,7 +19,6 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 async def database(empty_postgres):
-    sync_client._warn_of_open_transaction.cache_clear()
     async with django_database_at(empty_postgres) as database:
         yield database
 
@@ -46,7 +44,14 @@ def without_autocommit(alias):
     connections[alias].close()
 
 
-@pytest.mark.parametrize(("block", "count"), [(transaction.atomic, 1), (without_autocommit, 1), (nullcontext, 0)])
+@pytest.mark.parametrize(
+    ("block", "count"),
+    [
+        pytest.param(transaction.atomic, 1, marks=pytest.mark.provokes("wait-in-transaction")),
+        (without_autocommit, 1),
+        (nullcontext, 0),
+    ],
+)
 async def test_waits_in_a_transaction_are_warned_of_once(database, tmp_path, caplog, block, count):
     def view(client, sale):
         with block(database.sessions):

@@ -249,6 +249,7 @@ async def test_async_handler_that_is_always_late_is_named_once(url, caplog):
     assert "too little CPU time" in caplog.text
 
 
+@pytest.mark.provokes("handler-timeout")
 async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
     service = amends.Service("mistakes.Blocking")
     attempts = []

@@ -89,6 +89,7 @@ async def test_cancelled_retriable_step_outlasts_an_outage(shop):
     assert shop.log == ["begin", "second", "first"]
 
 
+@pytest.mark.provokes("cancelled-effect")
 @pytest.mark.parametrize("form", ["slow", "crashed", "child"])
 @on_virtual_time
 async def test_cancelled_call_that_takes_effect_past_the_pivot_warns(shop, form):
@@ -186,7 +187,10 @@ async def test_task_group_is_compensated_while_another_branch_calls(shop, begin,
 
 
 @pytest.mark.parametrize("last", ["pivot", "retriable", "call"])
-@pytest.mark.parametrize("reader", ["none", "wait", "await", "exception", "gather"])
+@pytest.mark.parametrize(
+    "reader",
+    [pytest.param("none", marks=pytest.mark.provokes("unread-failure")), "wait", "await", "exception", "gather"],
+)
 @on_virtual_time
 async def test_failure_that_nobody_reads_warns(shop, last, reader):
     @shop.saga()
@@ -321,6 +325,7 @@ async def test_effect_that_nobody_reads_warns(shop, combine, takes_s, is_refused
     assert found == [True] * warns
 
 
+@pytest.mark.provokes("unread-effect")
 async def test_worker_logs_each_saga_with_an_unread_effect(shop, tmp_path, caplog):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:

@@ -18,6 +18,7 @@ async def warnings_after(shop, function, answer):
     return shop.rehearsal.warnings
 
 
+@pytest.mark.provokes("unread-event-value")
 @pytest.mark.parametrize("is_blocking", [False, True])
 @pytest.mark.parametrize(("answer", "timeout"), [(False, None), (False, MINUTE), (True, None)])
 @on_virtual_time
@@ -72,6 +73,7 @@ async def test_failed_step_excuses_only_the_calls_that_it_interrupts(shop, drops
     assert any("never ran a call" in text for text in shop.rehearsal.warnings) == drops_refund
 
 
+@pytest.mark.provokes("false-result-compensated")
 @on_virtual_time
 async def test_false_result_that_another_step_undoes_warns(shop):
     @shop.service.step

@@ -132,7 +132,7 @@ def _without_proxy(monkeypatch):
 def warned(monkeypatch):
     """Collect the warnings of a step that runs outside a saga."""
     texts = []
-    monkeypatch.setattr("amends.participant._dispatch.user_functions.warn_in_step", texts.append)
+    monkeypatch.setattr("amends.participant._dispatch.user_functions.emit", lambda text, **_: texts.append(text))
     return texts
 
 
@@ -175,6 +175,7 @@ def test_html_in_place_of_json_is_no_rejection(post):
     assert not is_rejection(error_after(post, b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>"))
 
 
+@pytest.mark.provokes("ambiguous-rejection")
 @pytest.mark.parametrize("post", [requests.post, partial(httpx.post, verify=trusting(None))], ids=["requests", "httpx"])
 def test_decline_whose_body_is_no_json_is_a_rejection(post):
     def read_decline(url, timeout_s):

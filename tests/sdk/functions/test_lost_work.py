@@ -2,12 +2,14 @@
 
 import asyncio
 from contextlib import suppress
+from contextvars import Context
 
 import pytest
 
 from amends import Committed, Rejected, RunningSaga, Signal, StepFailed
 from amends._operator.functions import function_notes
-from amends.participant._runs.worker import Worker
+from amends._shared.catalogue.emitting import emit
+from amends.participant._runs import worker
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of
 from tests.support.virtual_time import on_virtual_time
 
@@ -175,6 +177,7 @@ async def test_item_whose_closing_signal_is_queued_is_billed_or_reported(shop, m
     assert any("step 'bill', which was withdrawn" in warning for warning in shop.rehearsal.warnings) is not is_billed
 
 
+@pytest.mark.provokes("interrupting-wait")
 @pytest.mark.parametrize("method", ["call", "try_call", "retriable"])
 @on_virtual_time
 async def test_timer_that_expires_a_paid_order_is_reported(shop, method):
@@ -228,6 +231,7 @@ async def test_sale_that_finishes_or_is_stopped_on_purpose_gets_no_warning(shop,
     assert shop.rehearsal.warnings == []
 
 
+@pytest.mark.provokes("withdrawn-call")
 @on_virtual_time
 async def test_warning_names_each_withdrawn_step(shop):
     call = shop.down_until(600, "send")
@@ -263,22 +267,16 @@ async def test_timer_that_ends_while_the_first_retriable_step_awaits_its_turn_ge
 )
 @on_virtual_time
 async def test_worker_warns_of_each_saga(shop, monkeypatch, build, text):
-    warned = set()
-    launch = Worker.launch
+    lines = []
 
-    def warn(warning, saga_id):
-        if text in warning:
-            warned.add(saga_id)
+    def log_as_in_production(warning, **options):
+        Context().run(emit, warning, log=lines.append, **options)  # An empty context has no rehearsal.
 
-    async def launch_with_own_log(worker, *arguments):
-        worker.warn = warn
-        await launch(worker, *arguments)
-
-    monkeypatch.setattr(Worker, "launch", launch_with_own_log)
+    monkeypatch.setattr(worker, "emit", log_as_in_production)
     flow = build(shop)
     async with shop.started(flow) as first:
         second = await shop.rehearsal.client.start(flow, Item(), saga_id="t")
         await shop.end(first)
         await shop.end(second)
 
-    assert warned == {"s", "t"}
+    assert {line.rpartition("] ")[2] for line in lines if text in line} == {"(saga s)", "(saga t)"}

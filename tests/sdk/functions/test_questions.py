@@ -144,6 +144,7 @@ async def test_questions_may_be_answered_later_and_out_of_order(shop):
     assert shop.rehearsal.warnings == []
 
 
+@pytest.mark.provokes("dropped-question")
 @on_virtual_time
 async def test_signal_without_an_id_does_not_stand_in_for_a_question(shop):
     ticket = Signal("ticket", reply=int)

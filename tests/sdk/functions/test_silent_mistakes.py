@@ -116,6 +116,7 @@ async def test_worker_logs_a_blocking_functions_dropped_call_once(shop, tmp_path
     assert "forgetful" in warning
 
 
+@pytest.mark.provokes("dropped-call", "ignored-rejection")
 def test_matrix_lists_both_warnings(shop):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:

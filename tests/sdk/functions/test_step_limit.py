@@ -33,6 +33,7 @@ async def test_calls_and_sleeps_of_all_runs_cause_one_warning(shop, monkeypatch,
     assert [WARNING in warning for warning in shop.rehearsal.warnings] == [True] * warning_count
 
 
+@pytest.mark.provokes("half-of-step-limit")
 @pytest.mark.parametrize("half", [10, pytest.param(1_000, marks=pytest.mark.exhaustive)])
 @on_virtual_time
 async def test_run_that_is_never_suspended_logs_the_warning_in_time(shop, caplog, monkeypatch, half):

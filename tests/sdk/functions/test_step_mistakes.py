@@ -31,6 +31,7 @@ def reserving(shop, result_type, result):
     return reserve
 
 
+@pytest.mark.provokes("refusal-by-result")
 @pytest.mark.parametrize(("result_type", "result"), [(bool, False), (int | None, None)])
 @on_virtual_time
 async def test_undo_of_a_step_that_refused_by_its_result_warns(shop, result_type, result):
@@ -83,6 +84,7 @@ async def test_rejected_if_keeps_a_false_result_from_being_undone(shop):
     assert shop.rehearsal.warnings == []
 
 
+@pytest.mark.provokes("compensation-returned-false")
 @on_virtual_time
 async def test_compensation_that_returns_false_warns(shop):
     reserve = reserving(shop, int, 1)
@@ -107,6 +109,7 @@ async def test_step_that_returns_false_as_a_compensation_warns(shop):
     assert warning.startswith("the compensation release returned False")
 
 
+@pytest.mark.provokes("step-not-run")
 @pytest.mark.parametrize("place", ["before_a_rejection", "in_a_thread", "after_the_reply"])
 @pytest.mark.parametrize("form", ["plain", "class", "bound", "saga"])
 @on_virtual_time
@@ -168,6 +171,7 @@ def old_and_new_sale(shop):
     return sale
 
 
+@pytest.mark.provokes("undeclared-argument")
 async def test_worker_logs_once_that_it_ignores_a_new_argument(shop, tmp_path, caplog):
     new_sale = old_and_new_sale(shop)
 

@@ -10,7 +10,7 @@ import pytest
 from authlib.integrations.httpx_client import AsyncOAuth2Client, OAuth2Client
 
 from amends import Compensated, NotDone, Retry, Saga, Service, TryLater, WiringFault
-from amends.http import HttpRejected, _outcomes, send
+from amends.http import HttpRejected, send
 from amends.participant import step_context
 from amends.testing import OperatorRequiredError, Rehearsal, run
 from tests.sdk.http.api import Handler, hang, reply, reset
@@ -71,8 +71,8 @@ def test_listed_status_is_a_success(call, api, direction):
     assert [call(a_step(direction), succeeded={202, 409}).status_code for _ in range(3)] == [202, 409, 200]
 
 
+@pytest.mark.provokes("gone-in-action")
 def test_gone_in_an_action_warns_once(api, caplog):
-    _outcomes._warn_once_of_gone.cache_clear()
     api.script += [reply(200)] * 5
     call = Caller(False, api.url)
     call(a_step("action"))
@@ -83,8 +83,8 @@ def test_gone_in_an_action_warns_once(api, caplog):
     assert caplog.text.count("gone= has no effect") == 1
 
 
+@pytest.mark.provokes("http-202")
 def test_first_202_warns(api, caplog):
-    _outcomes._warn_once_of_202.cache_clear()
     api.script += [reply(202)] * 4
     call = Caller(False, api.url)
     assert [type(call(**options)) for options in ({"succeeded": {202}}, {"polled": True})] == [OK, OK]

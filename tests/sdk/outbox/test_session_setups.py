@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
 from amends import outbox
-from amends._storage.barrier.errors import warn_once
 from tests.sdk.outbox.databases import QUICK, publish_text, texts
 
 pytestmark = [pytest.mark.conformance, pytest.mark.slow, pytest.mark.every_driver]
@@ -32,11 +31,6 @@ class Order(Base):
         Column("id", Integer, primary_key=True),
         Column("parent", ForeignKey("setups_order.id", deferrable=True, initially="DEFERRED")),
     )
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 @pytest.fixture
@@ -240,6 +234,7 @@ def test_outer_commit_without_the_events_gets_a_warning(database, ending, caplog
     assert (OUTER_WARNING in caplog.text) == (ending != "commit")
 
 
+@pytest.mark.provokes("outbox-outer-commit")
 @pytest.mark.usefixtures("orders")
 def test_session_can_commit_its_events_after_its_connection(database, caplog):
     with database.sync_engine.connect() as connection, Session(connection) as session:
@@ -271,6 +266,7 @@ def test_outer_transaction_commits_after_its_events_were_rolled_back(database, c
     assert OUTER_WARNING not in caplog.text
 
 
+@pytest.mark.provokes("outbox-autocommit")
 async def test_autocommit_gets_one_warning(database, caplog):
     database.sessions.configure(bind=database.engine.execution_options(isolation_level="AUTOCOMMIT"))
     await database.publish("a", "one")

@@ -185,7 +185,12 @@ async def test_context_abort_and_set_code_pass_through() -> None:
 
 @pytest.mark.parametrize(
     ("code", "warns"),
-    [("RESOURCE_EXHAUSTED", True), ("PERMISSION_DENIED", True), ("NOT_FOUND", False), ("UNAVAILABLE", False)],
+    [
+        pytest.param("RESOURCE_EXHAUSTED", True, marks=pytest.mark.provokes("status-is-no-rejection")),
+        ("PERMISSION_DENIED", True),
+        ("NOT_FOUND", False),
+        ("UNAVAILABLE", False),
+    ],
 )
 async def test_code_that_looks_like_a_rejection_gets_a_warning(code, warns, caplog):
     async def refuses(request, context):

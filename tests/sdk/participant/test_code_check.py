@@ -128,6 +128,7 @@ async def test_findings_cover_children_that_have_not_started_and_on_dead_letter(
         assert "outer buy Line.size 1" in await findings(address, old, line=VALIDATOR.format("x"))
 
 
+@pytest.mark.provokes("incompatible-code")
 @pytest.mark.sampled(2)
 async def test_findings_count_the_sagas_that_may_still_make_a_call(url, caplog):
     """Four sagas have charged: two orders, a fan-out and a client-driven one. A third order has not."""

@@ -298,6 +298,7 @@ async def test_announcer_without_capacity_warns_once_and_registers(caplog, given
     assert caplog.text.count("participant inventory registers without capacity=") == warning_count
 
 
+@pytest.mark.provokes("no-capacity")
 async def test_sync_announcer_registers_and_reports_conflicts() -> None:
     """L1."""
     registry = Registry()

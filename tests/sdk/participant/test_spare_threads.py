@@ -114,7 +114,10 @@ def test_only_method_or_a_launch_gets_the_whole_capacity(methods, step):
     assert all(permit.is_held for permit in permits)
 
 
-@pytest.mark.parametrize(("queued_s", "expected"), [(WARN_AFTER_S / 2, 0), (WARN_AFTER_S, 1)])
+@pytest.mark.parametrize(
+    ("queued_s", "expected"),
+    [(WARN_AFTER_S / 2, 0), pytest.param(WARN_AFTER_S, 1, marks=pytest.mark.provokes("calls-queued"))],
+)
 def test_calls_that_keep_queueing_beside_spare_room_get_one_warning(queued_s, expected, monkeypatch, caplog):
     limiter = Limiter(None)
     monkeypatch.setattr(limiter_module, "_now_s", lambda _: 0)

@@ -129,6 +129,7 @@ def test_steps_read_the_virtual_date_for_thirteen_months():
     assert iterations < 100_000, "a sweep every five seconds would take millions"
 
 
+@pytest.mark.provokes("skipped-sleep")
 def test_sleep_until_a_real_date_warns():
     async def early(saga: RunningSaga, bill: Bill) -> None:
         await saga.sleep("pause", until=datetime(2030, 1, 1, tzinfo=UTC))

@@ -495,6 +495,7 @@ async def test_next_attempt_reads_the_checkpoint_as_it_was_reported(kind, value,
     assert seen == [None, value]
 
 
+@pytest.mark.provokes("checkpoint-mismatch")
 @on_virtual_time
 async def test_checkpoint_of_another_type_counts_as_none():
     seen = []
@@ -528,7 +529,11 @@ def test_decorator_refuses_times_that_cannot_work(options, problem):
 
 @pytest.mark.parametrize(
     ("service_timeout", "step_timeout", "is_warned"),
-    [(None, 2 * HOUR, True), (2 * HOUR, None, True), (2 * HOUR, HOUR, False)],
+    [
+        pytest.param(None, 2 * HOUR, True, marks=pytest.mark.provokes("timeout-over-an-hour")),
+        (2 * HOUR, None, True),
+        (2 * HOUR, HOUR, False),
+    ],
     ids=["own", "inherited", "overridden"],
 )
 @on_virtual_time

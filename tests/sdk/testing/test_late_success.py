@@ -12,7 +12,9 @@ from amends.testing import Rehearsal, run
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
 
-@pytest.mark.parametrize(("duration_s", "warning_count"), [(4.95, 0), (9, 1)])
+@pytest.mark.parametrize(
+    ("duration_s", "warning_count"), [(4.95, 0), pytest.param(9, 1, marks=pytest.mark.provokes("late-success"))]
+)
 def test_rehearsal_warns_only_of_a_success_after_the_deadline(duration_s, warning_count):
     vendor = Service("late_success.Vendor", barrier=False)
     answered = threading.Event()

@@ -82,7 +82,7 @@ def test_a_refusal_of_the_server_is_a_warning(caplog, name, servicers, intercept
     with pytest.raises(InvalidParticipantError) as refusal:
         run(serve)
     (warning,) = warnings_of(caplog, {"a": [desk], name: servicers}, interceptors={name: interceptors})
-    assert warning.endswith(f"would refuse participant {name!r}: {refusal.value}")
+    assert warning.endswith(f"would refuse participant {name!r}: {refusal.value} [refused-participant]")
 
 
 def unserved_child(saga):
@@ -133,12 +133,14 @@ def test_invalid_settings_are_a_warning(caplog):
     assert warning.endswith(f"{refusal.value} [refused-settings]")
 
 
+@pytest.mark.provokes("refused-participant")
 def test_green_threads_are_a_warning(caplog, monkeypatch):
     monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda _: True))
     (warning,) = warnings_of(caplog, {"a": [desk]})
     assert "gevent has monkey-patched threading" in warning
 
 
+@pytest.mark.provokes("client-in-another-thread")
 def test_the_client_in_another_thread_is_a_warning():
     async def rehearse():
         async with Rehearsal({"a": [desk]}) as rehearsal:

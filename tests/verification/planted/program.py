@@ -19,7 +19,6 @@ from operator import itemgetter
 from amends._shared.saga_functions import HISTORY_MISMATCH
 from amends.testing import FaultCase, FaultMatrix, Result
 from amends.testing._matrix.client_driven import ANOTHER_SAGA
-from amends.testing._matrix.keyed_requests import CHANGED_REQUEST
 from amends.testing._matrix.outcomes import FALSE_ABSENCE, FALSE_REJECTION
 from amends.testing._matrix.webhooks import LOST_EVENT
 from amends.testing.runner import prepare_process
@@ -29,7 +28,7 @@ from tests.verification.planted.world import WrongData
 REAL_FINDINGS = (f"World.check: {WrongData.__name__}:", f"World.check_all: {WrongData.__name__}:")
 """A stalled run, a broken invariant of the coordinator, or any other exception does not count as a found bug."""
 
-NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, CHANGED_REQUEST, LOST_EVENT)
+NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, "[changed-request]", LOST_EVENT)
 """The matrix's own findings and warnings that name a bug. They count like wrong data."""
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-import logging
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING
-from functools import cache, cached_property
+from functools import cached_property
 from types import FunctionType, MemberDescriptorType, NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, NotRequired, Required, Union, get_args, get_origin, get_type_hints
 
@@ -16,6 +15,8 @@ from amends._definition.payloads.distributions import is_own_class
 from amends._definition.payloads.value_types import is_instance
 from amends._inference.code_analysis import FieldUses, field_uses_of, is_handwritten, may_read
 from amends._inference.validator_errors import without_values
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import SUBCLASS_FIELDS_DROPPED
 from amends._shared.payloads.rules import BOX, BOX_KEY, DATACLASS, TUPLE, UNION
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadForm
@@ -30,8 +31,6 @@ NO_KEY = object()
 """The default of a `TypedDict`'s key that is not required."""
 CONSTANT = "amends_constant"
 """The key of a field's metadata that holds a parameter's default. A dataclass takes a mutable one only as a factory."""
-
-log = logging.getLogger("amends.definition")
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -124,8 +123,8 @@ class PayloadClass:
         if declared_fields != actual_fields and self.cls not in kind.__mro__:
             raise TypeError(f"{name} was defined again with other fields: run the code that uses it again")
         if dropped := ", ".join(sorted(actual_fields - declared_fields)):
-            advice = "To keep them, declare the subclass, or a union of both classes in a field"
-            warn_once(f"{kind.__name__} is sent as {name}, without its fields {dropped}. {advice}")
+            subject = f"{name}.{kind.__name__}"
+            emit(SUBCLASS_FIELDS_DROPPED(subject, subclass=kind.__name__, declared=name, fields=dropped))
 
     def default_fields(self, instance: Any) -> Collection[str]:
         """Return the fields that the constructor was not given, if the object records them."""
@@ -376,12 +375,6 @@ def _field_names(cls: Any) -> set[str]:
     if dataclasses.is_dataclass(cls):
         return {field.name for field in dataclasses.fields(cls)}
     return set(getattr(cls, "__pydantic_fields__", ()))
-
-
-@cache
-def warn_once(text: str) -> None:
-    """Log a warning about a payload class, unless this process already has."""
-    log.warning("%s", text)
 
 
 def _is_handwritten(cls: type, name: str) -> bool:

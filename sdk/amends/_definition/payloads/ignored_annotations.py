@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, get_args
 
-from amends._definition.payloads.classes import type_hints, warn_once
+from amends._definition.payloads.classes import type_hints
 from amends._definition.payloads.codec import Codec
 from amends._definition.payloads.derive import DERIVED_NAME
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import UNCHECKED_CONSTRAINT, UNMASKED_FIELD
 from amends._shared.optional_classes import is_any_of
 
 _FIELD = "pydantic.fields.FieldInfo"
@@ -56,12 +58,9 @@ def warn_of_annotation(place: str, hint: object, *, is_validated: bool = False, 
     """Warn of one annotation. The fields of the classes that it names are left to `warn_of_fields`."""
     parts = list(_parts(hint, ()))
     if not is_validated and any(map(is_constraint, parts)):
-        warn_once(f"amends does not check the constraints of {place}: declare them on a field of a Pydantic model")
+        emit(UNCHECKED_CONSTRAINT(place))
     if not is_masked and any(map(is_mark, parts)):
-        warn_once(
-            f"Field(repr=False) does not mask {place}: use SecretStr, or mark a whole field, with Field(repr=False) "
-            "in a Pydantic model or field(repr=False) in a dataclass"
-        )
+        emit(UNMASKED_FIELD(place))
 
 
 def warn_of_fields(codec: Codec, *, is_validated: bool = False, is_masked: bool = False) -> None:

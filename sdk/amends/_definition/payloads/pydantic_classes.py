@@ -26,11 +26,12 @@ from amends._definition.payloads.classes import (
     Values,
     mutable_classes,
     new_instance,
-    warn_once,
 )
 from amends._definition.payloads.value_types import BUILTIN, JSON, ValueType
 from amends._inference.code_analysis import only_checks, varies
 from amends._inference.validator_errors import HIDDEN, without_values
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.declarations import RELATIONSHIP_NOT_SENT
 from amends._shared.payloads.rules import MODEL, TRANSFORMS
 from amends.errors import DefinitionError
 
@@ -199,7 +200,7 @@ class Model(_Pydantic):
             for relationship in instance.__mapper__.relationships:
                 key = relationship.key
                 if key in vars(instance) and vars(instance)[key]:
-                    warn_once(f"{self.cls.__name__} is sent without its relationship {key}: send those rows apart")
+                    emit(RELATIONSHIP_NOT_SENT(f"{self.cls.__name__}.{key}", cls=self.cls.__name__, name=key))
         return {field.name: vars(instance)[field.name] for field in self.fields}
 
     def default_fields(self, instance: Any) -> Collection[str]:

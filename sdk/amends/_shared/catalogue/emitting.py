@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from itertools import count
 from amends._shared.catalogue.entries import KINDS
 from amends._shared.catalogue.entries.acceptance import UNKNOWN_WARNING_CODE
 from amends._shared.catalogue.kinds import WarningText
+from amends._shared.current_step import step_variable
 from amends._shared.inputs import variable
 
 ACCEPT_VARIABLE = "AMENDS_ACCEPT_WARNINGS"
@@ -30,9 +32,18 @@ class Collector:
     mistakes: list[WarningText] = field(default_factory=list[WarningText])
     notices: list[WarningText] = field(default_factory=list[WarningText])
 
+    def add(self, warning: WarningText, *, repeat: bool) -> bool:
+        """Add a warning unless it has one with that code and subject or, with `repeat`, that text. Return if it did."""
+        collected = self.mistakes if warning.is_mistake else self.notices
+        is_known = any(known.code == warning.code and known.subject == warning.subject for known in collected)
+        if warning in collected or (is_known and not repeat):
+            return False
+        collected.append(warning)
+        return True
+
 
 current_collector: ContextVar[Collector | None] = ContextVar("amends_warning_collector", default=None)
-"""A rehearsal sets this for the handlers that it runs."""
+"""A rehearsal sets this for its `async with` block, its handlers and its saga functions."""
 
 
 def emit(
@@ -46,29 +57,27 @@ def emit(
     """Log a warning once for its code and subject, unless it is accepted.
 
     Args:
-        warning: The warning. A fault matrix merges equal texts, so it must not contain an id.
-        saga_id: The saga to name in the log.
-        collector: The rehearsal that gets it. The default is the one that runs the current handler, if any.
+        warning: The warning. A fault matrix merges equal texts, so a mistake must not contain an id.
+        saga_id: The saga to name in the log. The default is that of the running handler, if any.
+        collector: The rehearsal that gets it. The default is `current_collector`.
         log: Writes the line in place of the kind's logger.
         repeat: Log it even if the process has done so before, because someone may have to correct this saga by hand.
     """
     if is_accepted(warning):
         return
 
-    logger = warning.kind.logger
     collector = collector or current_collector.get()
-    if collector is not None:
-        collected = collector.mistakes if warning.is_mistake else collector.notices
-        if warning in collected:
-            return
-        collected.append(warning)
-        if warning.is_mistake:
-            logger = "amends.testing"
-    elif next(_occurrences(warning.code, warning.subject)) and not repeat:
-        return
+    if collector is None:
+        is_due = next(_occurrences(warning.code, warning.subject)) == 0 or repeat
+        saga_id = saga_id or getattr(step_variable.get(None), "saga_id", "")
+        line = f"{warning} (saga {saga_id})" if saga_id else str(warning)
+    else:
+        is_due = collector.add(warning, repeat=repeat)
+        line = str(warning)
 
-    line = f"{warning} (saga {saga_id})" if saga_id and collector is None else str(warning)
-    (log or logging.getLogger(logger).warning)(line)
+    if is_due:
+        logger = "amends.testing" if collector and warning.is_mistake else warning.kind.logger
+        (log or logging.getLogger(logger).warning)(line)
 
 
 @lru_cache(maxsize=REMEMBERED_WARNINGS)
@@ -95,13 +104,14 @@ def accept_warnings(*codes: str) -> None:
 
 
 def is_accepted(warning: WarningText) -> bool:
-    """Whether a team has accepted this code everywhere, or at a name that is part of the warning's subject."""
+    """Whether a team has accepted this code everywhere, at a part of the warning's subject, or at the running step."""
     from_environment = variable(ACCEPT_VARIABLE)
     if warning.kind is not UNKNOWN_WARNING_CODE:
         _warn_of_unknown_codes(from_environment)
 
     names = [name for code, name in (*_accepted, *_parsed(from_environment)) if code == warning.code]
-    return any(not name or _dotted(name) in _dotted(warning.subject) for name in names)
+    places = (warning.subject, getattr(step_variable.get(None), "step", ""))
+    return any(not name or _dotted(name) in _dotted(place) for name in names for place in places)
 
 
 def _parsed(codes: str) -> list[tuple[str, str]]:
@@ -118,5 +128,9 @@ def _warn_of_unknown_codes(codes: str) -> None:
 
 
 def _dotted(name: str) -> str:
-    """Put dots around each part of a name, so that `pay` matches `shop.Till/pay` but not `repay`."""
-    return f".{name.replace('/', '.')}."
+    """Put dots around each part of a name, and spell it in one way for Python and for gRPC.
+
+    `hold_seat` then matches `shop.Till/HoldSeat` and the loop's step `hold_seat_2`, but not `unhold_seat`.
+    """
+    parts = re.sub(r"[^\w-]+|[_-](?=\d+\b)", ".", f".{name}.")
+    return parts.replace("_", "").casefold()

@@ -10,8 +10,9 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from amends._shared import engine_events
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import WRITE_OUTSIDE_BARRIER
 from amends._shared.sql_text import django_statement_text, is_commit, is_write
-from amends._storage.barrier.errors import warn_once
 from amends.participant._dispatch import django_connections
 from amends.participant.context import CallState, current_step_or_none
 
@@ -88,11 +89,7 @@ def _on_statement(connection: object, sql: str) -> None:
     elif is_write(sql):
         state.is_covered = False
         if state.warns_of_other_writes and state.served is not None:
-            warn_once(
-                f"{state.served.method} wrote through another connection than the barrier's. That write can repeat "
-                "in a retry, or remain after a rollback. Use the step's session, and give the work of another "
-                "database its own step. A get_bind() must send UPDATE statements where it sends a flush"
-            )
+            emit(WRITE_OUTSIDE_BARRIER(state.served.method))
 
 
 engine_events.listen(before_cursor_execute=_on_sqlalchemy_statement, commit=_on_sqlalchemy_commit)

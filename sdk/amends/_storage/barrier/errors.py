@@ -7,6 +7,8 @@ import time
 from functools import lru_cache
 from typing import cast
 
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import POOL_EXHAUSTED
 from amends._shared.tracing import exception_message
 from amends._storage.barrier.lock_waits import lock_waits
 from amends._storage.barrier.lost_locks import note_loss
@@ -132,17 +134,8 @@ def _is_sqlite_busy(driver: BaseException | None) -> bool:
 
 def pool_exhausted() -> TryLater:
     """Log that a call got no connection in time, and return the refusal to raise."""
-    warn_once(
-        "refused a call because the database's connection pool is exhausted, or the database is slow to connect. A "
-        "request must close its session before it waits for a saga. Otherwise enlarge the pool, or set concurrency="
-    )
+    emit(POOL_EXHAUSTED(""))
     return TryLater("no connection became free in the participant's database connection pool")
-
-
-@lru_cache(maxsize=1024)
-def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged it already."""
-    log.warning("%s. This is logged once", message)
 
 
 @lru_cache(maxsize=1024)

@@ -11,8 +11,10 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
 from amends._definition.saga import declared_sagas, timeout_of
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import PURGE_TOO_EARLY
 from amends._shared.formats import plain_timedelta
-from amends._storage.barrier.errors import BarrierUseError, log
+from amends._storage.barrier.errors import BarrierUseError
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -34,13 +36,7 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     for name, saga in sorted(declared_sagas.items()):
         with suppress(DefinitionError):  # An incomplete saga cannot run.
             if (timeout := timeout_of(saga)) > older_than:
-                log.warning(
-                    "purging barrier rows older than %s, but saga %r may run for %s. If its steps use this barrier,"
-                    " their retries and compensations would then need an operator; raise the purge age",
-                    plain_timedelta(older_than),
-                    name,
-                    plain_timedelta(timeout),
-                )
+                emit(PURGE_TOO_EARLY(name, age=plain_timedelta(older_than), timeout=plain_timedelta(timeout)))
 
     return lambda store: _purge(store, horizon, batch_size)
 

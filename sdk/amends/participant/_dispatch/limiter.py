@@ -26,9 +26,10 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from amends._definition.options import Limit
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import CALLS_QUEUED
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import UnsupportedRuntimeError
-from amends.participant._wire import log
 from amends.participant.context import Direction
 
 if TYPE_CHECKING:
@@ -109,15 +110,8 @@ class _Usage:
             self.warn_at_s = now_s + WARN_AFTER_S
         elif now_s >= self.warn_at_s:
             self.warn_at_s = math.inf
-            log.warning(
-                "calls are queued for the %s: it runs %d, and leaves the rest of %s=%d to other methods in case it "
-                "hangs. If it needs more at once, raise that limit or set concurrency= on the step. "
-                "This is logged once",
-                self.limit.name,
-                self.active,
-                self.pool.limit.name,
-                self.pool.limit.concurrency,
-            )
+            pool = self.pool.limit
+            emit(CALLS_QUEUED(self.limit.name, active=self.active, pool=pool.name, size=pool.concurrency))
 
 
 @dataclass(eq=False, slots=True)

@@ -14,10 +14,14 @@ from amends._definition.functions import FunctionStep
 from amends._definition.parameters import RESPONSE
 from amends._definition.payloads.derive import declares_removed_fields
 from amends._shared import headers
-from amends._shared.catalogue.emitting import Collector, emit
-from amends._shared.catalogue.entries.steps import FLASK_CONTEXT
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import (
+    COMPENSATION_RETURNED_FALSE,
+    FLASK_CONTEXT,
+    REFUSAL_BY_RESULT,
+    UNDECLARED_ARGUMENT,
+)
 from amends._shared.payloads.marks import has_undeclared_field, python_messages
-from amends._shared.step_warnings import warn_in_step
 from amends.participant.context import Direction, current_step_or_none
 
 
@@ -26,27 +30,21 @@ def check_undone_result(step: FunctionStep[Any, Any], result: object) -> None:
     seems_refused = result is False or (result is None and NoneType in get_args(step.response))
     parameters = step.conventions["compensation_function"].by_name
     if seems_refused and parameters is not None and all(parameter.name != RESPONSE for parameter in parameters):
-        warn_in_step(
-            f"step {step.name} returned {result}, which counts as a success, so its compensation runs. If the step did"
-            " nothing, raise Rejected, or pass rejected_if= in a declared saga. Or let the compensation take `response`"
-        )
+        emit(REFUSAL_BY_RESULT(step.name, result=result), repeat=True)
 
 
 def check_false_result(function: Callable[..., object]) -> None:
     """Warn if a function has returned False as a compensation. Any step can serve as the compensation of another."""
     step = current_step_or_none()
     if step is not None and step.direction is Direction.COMPENSATION:
-        warn_in_step(
-            f"the compensation {function.__name__} returned False, but its step counts as undone. Raise an exception if"
-            " the work is not undone, and otherwise return None"
-        )
+        emit(COMPENSATION_RETURNED_FALSE(function.__name__), repeat=True)
 
 
-def check_flask_context(collector: Collector | None = None) -> None:
+def check_flask_context() -> None:
     """Warn if a server starts in a Flask application context, because every handler inherits that context."""
     flask = sys.modules.get("flask")
     if flask is not None and flask.has_app_context():
-        emit(FLASK_CONTEXT(""), collector=collector)
+        emit(FLASK_CONTEXT(""))
 
 
 def checked_field_numbers() -> tuple[int, ...]:
@@ -72,11 +70,7 @@ class DroppedFields:
             if has_undeclared_field(message, None, allowed) and not declares_removed_fields(message):
                 self.has_warned = True
                 declared = f"{message.DESCRIPTOR.name}({', '.join(message.DESCRIPTOR.fields_by_name)})"
-                warn_in_step(
-                    f"{self.function_name} ignores an argument or a field that its caller has sent, because this"
-                    f" process knows only {declared}. Deploy a new parameter or field here before any caller passes it."
-                    " This is logged once"
-                )
+                emit(UNDECLARED_ARGUMENT(self.function_name, declared=declared))
                 return
 
 

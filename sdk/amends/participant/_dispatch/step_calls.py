@@ -36,10 +36,16 @@ import grpc
 
 from amends._inference.database_writes import EarlierAttempts
 from amends._shared import engine_events
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import (
+    BLOCKED_EVENT_LOOP,
+    HANDLER_TIMEOUT,
+    LATE_SUCCESS,
+    STATUS_IS_NO_REJECTION,
+)
 from amends._shared.headers import LACKS_RESPONSE, REPLAY, WRAP_RESPONSE
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends._shared.saga_waits import around_saga_wait
-from amends._shared.step_warnings import warn_for
 from amends._shared.tracing import ExceptionDetails
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
@@ -95,8 +101,6 @@ LATE_S = 0.1
 """The event loop may notice a deadline this late without a warning."""
 _ENDED_LATE: set[str] = set()
 """The methods whose calls get a timer, which tells a blocked loop from a slow end. It is too costly for every call."""
-_REPORTED_LATE: set[str] = set()
-"""The methods that have had the warning. Every call of a process that gets too little CPU time ends late."""
 _KINDS_WITH_ROWS = (StepKind.COMPENSATABLE, StepKind.PIVOT)
 _MISTAKEN_FOR_REJECTIONS = ("ABORTED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")
 """Existing services refuse requests with these codes, but the coordinator retries them."""
@@ -136,8 +140,6 @@ class StepCalls:
         self.limiter = Limiter(threads)
         self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)
-        self._slow_methods: set[str] = set()
-        self._explained_codes: set[tuple[str, grpc.StatusCode]] = set()
         self._guarded_methods: set[str] = set()
 
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
@@ -260,7 +262,7 @@ class StepCalls:
             self._watchdog.end(call)
             left_s = step.time_remaining() or 0.0
             if left_s < timeout_s / 50:  # The coordinator cancels a call just before our clock's deadline.
-                self._warn_of_timeout(call, step, timeout_s)
+                emit(HANDLER_TIMEOUT(call.method.name, left_s=float(f"{timeout_s:.2g}"), attempt=_log_suffix(step)))
 
         if isinstance(verdict, wire.Refusal) and step.direction is Direction.ACTION:
             self._warn_of_code(call, step)
@@ -280,30 +282,11 @@ class StepCalls:
             verdict = replace(verdict, trailers=(*(context.trailing_metadata() or ()), *verdict.trailers))
         self._late_results.keep(step, verdict, is_lost=is_lost)
 
-    def _warn_of_timeout(self, call: Call, step: StepContext, timeout_s: float) -> None:
-        if call.method.name not in self._slow_methods:
-            self._slow_methods.add(call.method.name)
-            log.warning(
-                "the handler of %s used up its timeout, which had %g s left when the handler started%s. If it needs "
-                "longer, set timeout= on its Service or its step in the saga. If it waits for a pool, set "
-                "concurrency=. This is logged once",
-                call.method.name,
-                float(f"{timeout_s:.2g}"),
-                _log_suffix(step),
-            )
-
     def _warn_of_code(self, call: Call, step: StepContext) -> None:
         code = _context_status(call.executor.context).code
-        is_misleading = code.name in _MISTAKEN_FOR_REJECTIONS and not is_rejection(step, code)
-        if is_misleading and (call.method.name, code) not in self._explained_codes:
-            self._explained_codes.add((call.method.name, code))
-            log.warning(
-                "the handler of %s ended with %s, which is no rejection, so the call is retried%s. If the handler "
-                "refuses the request for good, raise Rejected or use FAILED_PRECONDITION. This is logged once",
-                call.method.name,
-                code.name,
-                _log_suffix(step),
-            )
+        if code.name in _MISTAKEN_FOR_REJECTIONS and not is_rejection(step, code):
+            subject = f"{call.method.name}.{code.name}"
+            emit(STATUS_IS_NO_REJECTION(subject, method=call.method.name, status=code.name, attempt=_log_suffix(step)))
 
     async def _traced(self, call: Call, step: StepContext) -> Verdict:
         with StepSpan(call.method.name, step) as span:
@@ -366,7 +349,7 @@ def _watch_writes(method: ServedMethod, step: StepContext) -> bool:
 
 
 def _refuse(call: Call, error: MalformedStepError | KeyInUseError) -> wire.Refusal:
-    # Of a slow handler, the coordinator reports the retries and `_warn_of_timeout` the cause.
+    # Of a slow handler, the coordinator reports the retries and `HANDLER_TIMEOUT` the cause.
     level = logging.DEBUG if isinstance(error, StillRunningError) else logging.WARNING
     log.log(level, "a call of %s was refused: %s", call.method.name, error)
     if isinstance(error, KeyInUseError):
@@ -377,11 +360,7 @@ def _refuse(call: Call, error: MalformedStepError | KeyInUseError) -> wire.Refus
 def _warn_of_late_success(call: Call, step: StepContext) -> None:
     """A step with `compensation=False` arrives as read-only, so this cannot tell whether it had an effect."""
     if step.kind is StepKind.READ_ONLY and step.step != LAUNCH_STEP:
-        warn_for(step)(
-            f"the handler of {call.method.name} succeeded after its deadline, and its step has nothing to undo, so any"
-            " effect may have followed a rollback. Raise its timeout=. If a late effect would do harm, give the step a"
-            " compensation"
-        )
+        emit(LATE_SUCCESS(call.method.name), saga_id=step.saga_id, repeat=True)
 
 
 def _may_have_stopped_early(context: HandlerContext) -> bool:
@@ -489,17 +468,7 @@ def _report_late_end(call: Call, step: StepContext | None, late_s: float, *, had
     task = asyncio.current_task()
     if not had_timer and task is not None and task.cancelling():
         return
-    if call.method.name in _REPORTED_LATE:
-        return
-
-    _REPORTED_LATE.add(call.method.name)
-    log.warning(
-        "the timeout of the async handler of %s came %.1f s late%s. Either the process gets too little CPU time, or "
-        "some code has blocked the event loop: put blocking calls in a sync handler (`def`). This is logged once",
-        call.method.name,
-        late_s,
-        _log_suffix(step),
-    )
+    emit(BLOCKED_EVENT_LOOP(call.method.name, late_s=late_s, attempt=_log_suffix(step)))
 
 
 def _not_async(call: Call, returned: Awaitable[object]) -> TypeError:

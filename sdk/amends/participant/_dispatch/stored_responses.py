@@ -38,6 +38,8 @@ from amends._definition.payloads import codec_of
 from amends._inference.code_analysis import may_use, may_use_through, reads_last_argument
 from amends._inference.missing_responses import may_skip_on_none
 from amends._shared import headers
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.databases import COMPENSATION_GOT_NONE, UNFORESEEN_BARRIER
 from amends.participant._dispatch.declared_barriers import around, completed, fail, lacks_response, marked, served_step
 from amends.participant._guards import Decided
 from amends.participant.context import Direction, StepContext, by_key, step_context
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.declared_barriers import AsyncBehaviour, Behaviour
     from amends.participant._dispatch.handler_contexts import HandlerContext
     from amends.participant._guards import ActionReader
+
 
 log = logging.getLogger("amends.participant")
 
@@ -89,7 +92,6 @@ class StoredResponses:
         self._step = step
         self._replay = replay
         self._needs_row = needs_row
-        self._has_warned = False
         self._lock = threading.Lock()
         self._readers: dict[object, ActionReader | None] = {}  # None: that call opened no barrier
         self._latest: ActionReader | None = None
@@ -127,7 +129,7 @@ class StoredResponses:
             return await behaviour(undo_request, context)
         finally:
             if step.state.guard is not None and "amends.http" in sys.modules and not self._needs_row():
-                self._warn("opens a barrier that amends did not foresee, so it may skip the undo of an unguarded send")
+                emit(UNFORESEEN_BARRIER(self._step.name, service=self._step.service.name))
 
     async def _compensate_unanswered(
         self, step: StepContext, behaviour: AsyncBehaviour, undo_request: Any, context: HandlerContext
@@ -231,7 +233,7 @@ class StoredResponses:
         if may_skip_on_none(function, partial(may_use_through, function, _BARRIERS)):
             return True
         if self._needs_stored_action():
-            self._warn("got None and opened no barrier, so it may have left the action's work in place")
+            emit(COMPENSATION_GOT_NONE(self._step.name, service=self._step.service.name))
         return False
 
     def _may_have_barrier(self, step: StepContext, *, never_ran: bool | None) -> bool:
@@ -251,20 +253,11 @@ class StoredResponses:
     def _fail(self, context: HandlerContext) -> None:
         text = (
             f"the compensation of {self._step.name} got None and returned without opening its barrier, but the action "
-            f"may have happened: {self._advice()}"
+            f'may have happened: declare Service("{self._step.service.name}", barrier=sessions), or '
+            "barrier=amends.django.Database(), or barrier=False if it has none. A declared database also makes the "
+            "promise of ignore_database_writes"
         )
         fail(context, grpc.StatusCode.INTERNAL, text)
-
-    def _warn(self, problem: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("the compensation of %s %s: %s. This is logged once", self._step.name, problem, self._advice())
-
-    def _advice(self) -> str:
-        return (
-            f'declare Service("{self._step.service.name}", barrier=sessions), or barrier=amends.django.Database(), or '
-            "barrier=False if it has none. A declared database also makes the promise of ignore_database_writes"
-        )
 
 
 def _has_found(step: StepContext) -> bool:

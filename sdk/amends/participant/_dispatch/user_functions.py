@@ -10,7 +10,7 @@ from typing import Any
 from amends._definition.functions import FunctionStep
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.libraries import UNCLEAR_REJECTION, UNKNOWN_LIBRARY
-from amends._shared.step_warnings import warn_in_step
+from amends._shared.catalogue.entries.steps import AMBIGUOUS_REJECTION
 from amends.participant._dispatch.declared_barriers import is_async
 from amends.participant._dispatch.lost_replies import (
     ambiguous_cause,
@@ -85,10 +85,7 @@ def _rejecting(step: FunctionStep[Any, Any], request: object) -> Generator[None]
                 error.add_note("rejects= does not apply after a lost reply: the work may be done")
                 raise
             if cause := ambiguous_cause(error):
-                warn_in_step(
-                    f"step {step.name} was rejected through rejects= after {cause}, so it is not compensated. If the "
-                    "work may be done, raise an exception that rejects= does not name. Otherwise raise Rejected"
-                )
+                emit(AMBIGUOUS_REJECTION(step.name, cause=cause), repeat=True)
             elif cause := unclear_cause(error):
                 emit(UNCLEAR_REJECTION(f"{step.name}.{cause}", step=step.name, cause=cause))
             if cause := unknown_library_error(error, step.rejects, getattr(step.function, "__module__", "") or ""):

@@ -26,6 +26,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 import grpc
 
 from amends._definition.saga import timeout_of
+from amends._shared.catalogue.emitting import Collector, emit
+from amends._shared.catalogue.entries.rehearsals import OPERATOR_WITHOUT_FAULT, UNUSED_KEY_CONFLICTS
+from amends._shared.catalogue.kinds import WarningText
 from amends._shared.saga_functions import signal_of, wait_step
 from amends.errors import AmendsError, SignalNotExpectedError
 from amends.participant._wire import error_reason
@@ -148,7 +151,7 @@ class CaseRunner:
         self._descendants: dict[str, History] = {}
         self._resolved: set[tuple[str, str]] = set()
         self._findings: list[str] = []
-        self._warnings: set[str] = set()
+        self._collector = Collector()
 
     @property
     def saga_id(self) -> str:
@@ -236,9 +239,9 @@ class CaseRunner:
         if finding not in self._findings:
             self._findings.append(finding)
 
-    def warn(self, text: str) -> None:
+    def warn(self, warning: WarningText) -> None:
         """See `faults.Controls`."""
-        self._warnings.add(text)
+        emit(warning, collector=self._collector, repeat=True)
 
     def timeline(self, *, details: bool) -> str:
         """See `Environment`. It is empty if the case has not started."""
@@ -253,7 +256,7 @@ class CaseRunner:
             findings=tuple(self._findings),
             timeline=self.timeline(details=bool(self._findings)),
             met=self.script.triggered,
-            warnings=tuple(sorted(self._warnings)),
+            warnings=tuple(sorted(self._collector.mistakes)),
         )
 
     def record(self) -> Record:
@@ -448,7 +451,7 @@ class CaseRunner:
             self._check_demands(saga, history)
         if self._case.name == f"{self._matrix.saga.name}/{NO_FAULT}":
             for host in self._requests.unused_hosts():
-                self.warn(f"key_conflicts= lists {host!r}, but the saga sends it no idempotency key without a fault")
+                self.warn(UNUSED_KEY_CONFLICTS(f"{self._matrix.saga.name}.{host}", host=host))
         for violation in violations(history):
             self.add_finding(violation)
 
@@ -501,7 +504,7 @@ class CaseRunner:
             if Trait.PARKED in self._matrix.forbid:
                 self.add_finding("the saga needed an operator, which this matrix forbids")
             elif not has_faults:
-                self.warn(f"{self._case.name} needed an operator, although the matrix injected no fault")
+                self.warn(OPERATOR_WITHOUT_FAULT(self._case.name))
 
     def _is_excused(self, saga: saga_pb2.Saga, history: History) -> bool:
         """Whether correct code may end in this state, although the case expects another."""

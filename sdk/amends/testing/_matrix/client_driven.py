@@ -20,6 +20,7 @@ from amends._client.step_requests import Fragment
 from amends._client.transport import Timeouts, Transport
 from amends._definition.references import Scope
 from amends._definition.steps import StepKind
+from amends._shared.catalogue.entries.rehearsals import PROGRAM_RAISED, SECOND_SAGA
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,
@@ -240,7 +241,7 @@ class ProgramRunner(CaseRunner):
             self._run_has_opened = True
             return
         if self._run_has_opened:
-            self.warn(f"the program of {self.recording.name!r} opens a second saga, which the matrix does not test")
+            self.warn(SECOND_SAGA(self.recording.name))
         else:
             self.add_finding(
                 f"{ANOTHER_SAGA}, which would repeat the steps of the first: "
@@ -334,10 +335,7 @@ class ProgramRunner(CaseRunner):
         if self._findings or must_return or isinstance(error, DefinitionError):
             self.add_finding(f"the program raised {error!r}")
         elif not (self._is_expected(error) or scenario_rolls_back):
-            self.warn(
-                f"the program of {self.recording.name!r} raised {type(error).__name__}, which may be a bug in its "
-                "error handling. If it reports a failure on purpose, write `raise ... from error`"
-            )
+            self.warn(PROGRAM_RAISED(self.recording.name, error=type(error).__name__))
 
     def _is_expected(self, error: BaseException) -> bool:
         if isinstance(error, BaseExceptionGroup):

@@ -10,6 +10,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
 
+from amends._shared.catalogue.kinds import WarningText
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.participant.context import StepKind
 from amends.testing._runtime.in_process import ProcessDied
@@ -85,8 +86,8 @@ class Controls(Protocol):
         """Record a failed check."""
         ...
 
-    def warn(self, text: str) -> None:
-        """Record a likely bug, which fails no case. A matrix merges equal warnings, so `text` must have no id."""
+    def warn(self, warning: WarningText) -> None:
+        """Record a likely bug, which fails no case."""
         ...
 
 

@@ -6,6 +6,8 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
+from amends._shared.catalogue.entries.rehearsals import CHANGED_REQUEST
+from amends._shared.catalogue.kinds import WarningText
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -13,7 +15,6 @@ if TYPE_CHECKING:
 
     from amends._shared.failure_points import KeyedRequest, Point
 
-CHANGED_REQUEST = "a request changed under one idempotency key"
 
 _HOST = re.compile(r"[\w.-]+|[\da-fA-F]*:[\da-fA-F]*:[\da-fA-F:]*")  # a name, or an IP address
 
@@ -35,7 +36,7 @@ class KeyedRequests:
         warn: Records a warning.
     """
 
-    def __init__(self, key_conflicts: frozenset[str], warn: Callable[[str], None]) -> None:
+    def __init__(self, key_conflicts: frozenset[str], warn: Callable[[WarningText], None]) -> None:
         self._key_conflicts = key_conflicts
         self._warn = warn
         self._first: dict[tuple[str, str, str], KeyedRequest] = {}
@@ -50,11 +51,8 @@ class KeyedRequests:
         differences = first.fields.items() ^ request.fields.items()
         changed = sorted({name for name, _ in differences})  # Only the fields' names, because a value may be a secret.
         if changed:
-            self._warn(
-                f"{CHANGED_REQUEST}: {point.name} at {request.host} was repeated with another {', '.join(changed)}. "
-                "Many APIs refuse that. Build the request from the step's input, and use current_step().step_time "
-                "for a timestamp"
-            )
+            subject = f"{request.host}/{point.name}"
+            self._warn(CHANGED_REQUEST(subject, point=point.name, host=request.host, fields=", ".join(changed)))
 
         # Only a repeated request can find its key in use, and only at a host that `key_conflicts` lists.
         if first is not request and request.host in self._key_conflicts:

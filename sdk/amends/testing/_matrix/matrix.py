@@ -719,12 +719,14 @@ class _VirtualEnvironment:
 
 def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result:
     """Run a case on a new event loop. The same seed gives the same run."""
-    warnings: list[str] = []
+    warnings: Sequence[str] = ()
+    notices: Sequence[str] = ()
 
     async def main() -> None:
-        nonlocal warnings
+        nonlocal warnings, notices
         async with open_world(make_world, runner.script) as (world, rehearsal):
-            warnings = rehearsal.warnings  # The list keeps growing, and a run that raises needs it too.
+            warnings = rehearsal.warnings  # The lists keep growing, and a run that raises needs them too.
+            notices = rehearsal.notices
             await runner.run(_VirtualEnvironment(rehearsal), world)
 
     try:
@@ -735,6 +737,7 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
     return replace(
         result,
         warnings=(*result.warnings, *warnings),
+        notices=() if runner.script.injectors else tuple(notices),
         accepted_steps=tuple(sorted(runner.script.late_requests.dropped)),
         kept_steps=_kept_steps(runner.record()) if result.findings else (),
     )

@@ -65,6 +65,7 @@ class Result:
         accepted_steps: The steps whose late request was dropped, because they are in `accept_late_requests=`.
         kept_steps: In a failed case, the steps with `compensation=False` whose effect outlasted a failure, last first.
         parts: For `discovered-cases`, the result of each case. The other attributes describe the first failure.
+        notices: The warnings that a correct program can get too. A run with a fault has none, as it may cause them.
     """
 
     case: FaultCase
@@ -80,6 +81,7 @@ class Result:
     accepted_steps: tuple[str, ...] = ()
     kept_steps: tuple[str, ...] = ()
     parts: tuple[Result, ...] = ()
+    notices: tuple[str, ...] = ()
 
     @property
     def consistent(self) -> bool:
@@ -143,9 +145,17 @@ class FaultMatrixFailure(AssertionError):
 def merged(result: Result, runs: Sequence[Result], *notes: str) -> Result:
     """Return one result with the warnings, notes and skip reasons of all runs of its case, and these notes."""
     warnings = {warning for run in runs for warning in run.warnings}
+    notices = {notice for run in runs for notice in run.notices}
     all_notes = {note for run in runs for note in (*run.notes, run.skip_reason)} | set(notes)
     all_notes -= {"", result.skip_reason}
-    return replace(result, warnings=tuple(sorted(warnings)), notes=tuple(sorted(all_notes)))
+    return replace(
+        result, warnings=tuple(sorted(warnings)), notices=tuple(sorted(notices)), notes=tuple(sorted(all_notes))
+    )
+
+
+def warning_lines(result: Result) -> list[str]:
+    """Return a summary's line for each warning and notice of a case."""
+    return [f"warning: {text}" for text in result.warnings] + [f"notice: {text}" for text in result.notices]
 
 
 def error_result(case: FaultCase, seed: int, error: BaseException) -> Result:

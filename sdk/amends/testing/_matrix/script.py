@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from amends._definition.steps import child_of
+from amends._shared.catalogue.entries.rehearsals import LOOKUP_MISSED_ACTION
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.participant._runs.run import Run
 from amends.testing._matrix.cases import COMPENSATED, EITHER
@@ -233,7 +234,7 @@ class Script(RunFactory):
                 f"{FALSE_ABSENCE}: after {failed[0].point.name} failed, {finding}. Let the error propagate"
             )
         else:
-            self._controls.warn(f"{finding}. That is correct only if the lookup reads data that lags")
+            self._controls.warn(LOOKUP_MISSED_ACTION(lookup.step, finding=finding))
 
     def _trace(self, saga_id: str) -> Trace | None:
         relative = self.relatives.get(saga_id)

@@ -7,7 +7,7 @@ import time
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, NamedTuple, TextIO
 
-from amends.testing._matrix.report import row
+from amends.testing._matrix.report import row, warning_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -61,7 +61,7 @@ def summarize(results: Iterable[Result]) -> str:
         if not result.consistent
     ]
     accepted = accepted_lines(step for result in cases for step in result.accepted_steps)
-    warnings = sorted({f"warning: {warning}" for result in cases for warning in result.warnings})
+    warnings = sorted({line for result in cases for line in warning_lines(result)})
     return "\n".join((*finding_lines(failures), *accepted, *warnings))
 
 

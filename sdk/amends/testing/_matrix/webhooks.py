@@ -15,6 +15,7 @@ from amends._client.client import SagaClient
 from amends._client.loop_thread import Runner
 from amends._client.sync_client import SyncSagaClient
 from amends._client.transport import Timeouts, Transport
+from amends._shared.catalogue.entries.rehearsals import WEBHOOK_ALWAYS_RAISES
 from amends.errors import CoordinatorUnavailableError, DefinitionError
 from amends.participant._dispatch.declared_barriers import is_async
 from amends.testing._matrix.cases import SHORT_TIMEOUT_S
@@ -261,11 +262,7 @@ class Provider:
                 error = await self._call(event)
 
         if error is not None:
-            refusal = f"the webhook of {self.step} raised {type(error).__name__} on every delivery of an event"
-            self.controls.warn(
-                f"{refusal}. If no repeat can succeed, acknowledge the event."
-                " If it plays a user's request, let it record the view's refusal instead of raising"
-            )
+            self.controls.warn(WEBHOOK_ALWAYS_RAISES(self.step, error=type(error).__name__))
             self._advice = f"The handler kept raising {error!r}"
             # A handler may fail briefly. After a minute of failures, the event counts as delivered.
             self._delivered_s = min(self._delivered_s, begin_s + SHORT_TIMEOUT_S)

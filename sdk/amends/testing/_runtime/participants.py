@@ -12,6 +12,8 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from amends._connection.patched_runtimes import refuse_green_threads
 from amends._definition.services import Service
 from amends._operator.payloads import dump_json, payload_json
+from amends._shared.catalogue.entries.rehearsals import REFUSED_PARTICIPANT
+from amends._shared.catalogue.kinds import WarningText
 from amends._shared.child_sagas import CHILD_PREFIX
 from amends.errors import AmendsError
 from amends.participant._arguments import check_name
@@ -84,7 +86,7 @@ class Participant:
         chain = (ErrorMaskingInterceptor(name), *interceptors) if interceptors else ()
         self._server = InProcessServer(name, self._serve, begin=begin, interceptors=chain)
 
-    def refusals(self) -> Iterator[str]:
+    def refusals(self) -> Iterator[WarningText]:
         """Yield the errors that a `ParticipantServer` would raise, and so embedded mode too."""
         added: dict[str, ServedService] = {}
         checks: list[Callable[[], None]] = [
@@ -98,7 +100,7 @@ class Participant:
             try:
                 check()
             except AmendsError as error:
-                yield f"ParticipantServer and embedded mode would refuse participant {self.name!r}: {error}"
+                yield REFUSED_PARTICIPANT(f"{self.name}: {error}", participant=self.name, error=error)
 
     def described(self) -> RehearsedParticipant:
         """Describe the participant to a coordinator."""

@@ -15,7 +15,6 @@ from sqlalchemy import event, text
 
 from amends import current_step
 from amends._storage.barrier import guards
-from amends._storage.barrier.errors import warn_once
 from amends._storage.barrier.lock_waits import LockWaits
 from amends.http import send
 from tests.support.barrier.declared_step import STEP, answer_naming, declared_step, is_try_later, sell_ticket, url_of
@@ -28,11 +27,6 @@ pytestmark = [pytest.mark.conformance, pytest.mark.every_driver]
 
 OK = grpc.StatusCode.OK
 UNKNOWN = grpc.StatusCode.UNKNOWN
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 @pytest.fixture
@@ -260,6 +254,7 @@ async def test_locked_sqlite_file_asks_for_a_retry(sqlite_url, plain, begin, cap
         assert errors(caplog) == []
 
 
+@pytest.mark.provokes("pool-exhausted")
 @pytest.mark.slow
 @pytest.mark.sqlalchemy
 @pytest.mark.parametrize("direction", ["action", "compensation", "lookup"])

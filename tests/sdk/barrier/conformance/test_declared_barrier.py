@@ -270,6 +270,7 @@ async def test_action_without_a_barrier_is_not_replayed():
     assert UNDONE == ["s-1/do/action"]
 
 
+@pytest.mark.provokes("compensation-got-none")
 async def test_without_a_replay_the_log_names_the_declaration(sessions, caplog):
     service, _ = undeclared(sessions, skips_through_a_helper)
     assert await with_restarts(service, "action", "compensation") == "OK"

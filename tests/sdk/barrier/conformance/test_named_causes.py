@@ -18,11 +18,6 @@ pytestmark = [pytest.mark.conformance, pytest.mark.slow]
 ADVICE = "blocked the event loop"
 
 
-@pytest.fixture(autouse=True)
-def no_method_was_reported_late(monkeypatch):
-    monkeypatch.setattr("amends.participant._dispatch.step_calls._REPORTED_LATE", set())
-
-
 @pytest.mark.parametrize("kind", ["step", "pivot"])
 async def test_failure_names_the_exception_of_an_action_that_never_committed(database, kind, tmp_path):
     service, sell = declared_service(database, lambda session: sell_ticket(session, None))
@@ -79,6 +74,7 @@ async def test_async_step_that_awaits_a_lock_is_not_blamed_for_blocking(database
     assert ADVICE not in caplog.text
 
 
+@pytest.mark.provokes("blocked-event-loop")
 async def test_async_step_that_blocks_the_loop_is_blamed(sqlite_url, caplog):
     began = threading.Event()
 

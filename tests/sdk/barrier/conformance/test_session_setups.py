@@ -12,7 +12,6 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
 from amends import Rejected, barrier, current_step
-from amends._storage.barrier.errors import warn_once
 from tests.support.barrier.declared_step import (
     declared_step,
     is_try_later,
@@ -46,11 +45,6 @@ class Ticket(Base):
         Column("id", Integer, primary_key=True),
         Column("seat", ForeignKey("ticket.id", deferrable=True, initially="DEFERRED")),
     )
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 def add_effect(session):
@@ -180,6 +174,7 @@ async def test_effect_is_not_done_if_the_commit_of_its_hook_failed(database, oth
     assert set(database.rows().values()) == {"started"}
 
 
+@pytest.mark.provokes("write-outside-barrier")
 async def test_second_session_may_write_and_gets_one_warning(database, other, caplog):
     def body(session):
         with Session(other.engine) as second, second.begin():
@@ -337,6 +332,7 @@ async def test_session_on_a_connection_that_it_commits_works(database, begun, mo
         await check_life_cycle(database, sessions_like(database, bind=connection, join_transaction_mode=mode))
 
 
+@pytest.mark.provokes("outer-transaction")
 @pytest.mark.parametrize("mode", ["conditional_savepoint", "rollback_only", "create_savepoint"])
 async def test_test_suite_may_run_steps_in_an_outer_transaction(database, mode, caplog):
     async with connection_to(database, begun=True) as connection:

@@ -516,6 +516,7 @@ def test_fault_matrix_passes(shop):
     assert {each.amount for each in shop.seen if isinstance(each, Payment)} == {100}
 
 
+@pytest.mark.provokes("json-skips-code")
 def test_undeclared_saga_warns_once_and_a_declared_one_never(shop, caplog):
     with caplog.at_level(logging.WARNING, "amends"):
         Saga("declared", input=Decorated, built_by=shop.service).wait_for("reply", Partial)

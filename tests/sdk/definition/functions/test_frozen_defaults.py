@@ -10,7 +10,6 @@ import pytest
 from pydantic import BaseModel, Field
 
 from amends import Saga, Service, nested
-from amends._definition.payloads.classes import warn_once
 from amends.testing import Rehearsal, run
 
 pytestmark = pytest.mark.unit
@@ -54,7 +53,6 @@ def step_of(kind):
 @pytest.fixture
 def warnings_of(caplog):
     def define(kind, call):
-        warn_once.cache_clear()
         saga = Saga("notes", input=Order)
         saga.retriable("write", call(step_of(kind), saga.input))
         return [each.message for each in caplog.records]
@@ -115,6 +113,7 @@ def test_only_a_factory_that_may_read_a_variable_warns(warnings_of, hint, factor
     assert len(warnings_of(kind, lambda step, order: step.bind(kind)(text=order.text))) == warns
 
 
+@pytest.mark.provokes("frozen-default")
 def test_output_warns_and_keeps_the_version_of_an_explicit_value(caplog):
     step = step_of(Order)
     fingerprints = set()

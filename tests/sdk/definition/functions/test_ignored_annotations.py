@@ -11,16 +11,10 @@ from pydantic import UUID4, AfterValidator, Field, JsonValue, PastDate, Positive
 from typing_extensions import TypeAliasType, TypedDict
 
 from amends import DefinitionError, RunningSaga, Saga, Service, Signal
-from amends._definition.payloads.classes import warn_once
 
 MARKED = Annotated[str, Field(repr=False)]
 UNCHECKED = "does not check the constraints"
 UNMASKED = "does not mask"
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 def service():
@@ -67,6 +61,7 @@ def test_each_place_gets_one_warning(place, hint, warning, caplog):
     assert warning in message
 
 
+@pytest.mark.provokes("unchecked-constraint")
 @pytest.mark.parametrize(
     "hint",
     [
@@ -102,6 +97,7 @@ def test_model_applies_its_constraints_and_marks_in_silence(caplog):
     assert caplog.messages == []
 
 
+@pytest.mark.provokes("unmasked-field")
 def test_mark_inside_the_field_of_a_model_gets_a_warning(caplog):
     result(create_model("Terms", loan=(holder(MARKED), ...)))
 

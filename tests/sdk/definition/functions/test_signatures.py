@@ -197,6 +197,7 @@ def test_session_in_last_place_may_have_a_loose_annotation(hint, caplog):
     assert not caplog.records
 
 
+@pytest.mark.provokes("session-annotation")
 def test_concrete_class_in_place_of_the_session_gets_a_warning(caplog):
     step = service(sessionmaker()).transaction(row_for_session)
 

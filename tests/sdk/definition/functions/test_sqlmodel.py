@@ -86,12 +86,14 @@ def test_row_that_is_returned_from_a_barrier_has_its_id(engine, kind, declared):
     assert [guest.id for _, guest in recorder.calls] == [1]
 
 
+@pytest.mark.provokes("relationship-not-sent")
 def test_dropped_relationship_is_logged_once(caplog):
     to_message(Guest, Guest(name="Ada", stays=[]))
     assert caplog.messages == []
     for _ in range(2):
         to_message(Guest, Guest(name="Ada", stays=[Stay(guest_id=1)]))
-    assert caplog.messages == ["Guest is sent without its relationship stays: send those rows apart"]
+    (warning,) = caplog.messages
+    assert warning == "Guest is sent without its relationship stays: send those rows apart [relationship-not-sent]"
 
 
 @pytest.mark.parametrize("declared", [Guest, Keyed])

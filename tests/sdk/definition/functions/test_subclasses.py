@@ -60,8 +60,9 @@ def sent(cls, value):
     return from_message(cls, to_message(cls, value))
 
 
+@pytest.mark.provokes("subclass-fields-dropped")
 @pytest.mark.parametrize("base", [Receipt, ReceiptModel])
-def test_pivot_that_returns_a_subclass_runs_once_and_warns_once(base, caplog):
+def test_pivot_that_returns_a_subclass_runs_once_and_warns_in_each_rehearsal(base, caplog):
     subclass = type("Branded", (base,), {"__annotations__": {"brand": str}})
     result = (dataclass(subclass) if base is Receipt else subclass)(cents=1, brand="visa")
     recorder = RecordingService()
@@ -73,8 +74,9 @@ def test_pivot_that_returns_a_subclass_runs_once_and_warns_once(base, caplog):
     for _ in range(2):
         assert state(recorder.play(saga, Payment(UUID(int=1)))) == "COMMITTED"
         assert recorder.calls[1:] == [("file", base(cents=1))]
-    (warning,) = (each.message for each in caplog.records if each.name == "amends.definition")
-    assert f"Branded is sent as {base.__name__}, without its fields brand" in warning
+    first, second = (each.message for each in caplog.records if each.name == "amends.definition")
+    assert f"Branded is sent as {base.__name__}, without its fields brand" in first
+    assert second == first
 
 
 def test_subclass_without_more_fields_is_no_reason_to_warn(caplog):

@@ -138,6 +138,7 @@ def test_the_idle_timeout_does_not_excuse_a_restart_that_never_resumes():
     )
 
 
+@pytest.mark.provokes("second-saga")
 @pytest.mark.slow
 def test_a_second_saga_after_a_rollback_warns_that_it_is_not_tested():
     async def program(client, store):
@@ -149,7 +150,9 @@ def test_a_second_saga_after_a_rollback_warns_that_it_is_not_tested():
 
     result = result_of(program, "reserve/action/rejected")
     assert result.findings == ()
-    assert result.warnings == ("the program of 'order' opens a second saga, which the matrix does not test",)
+    assert result.warnings == (
+        "the program of 'order' opens a second saga, which the matrix does not test [second-saga]",
+    )
 
 
 def has_a_typo(rejection):
@@ -168,7 +171,7 @@ def misuses_amends(rejection):
 @pytest.mark.parametrize(
     ("handle", "finding", "warning"),
     [
-        (has_a_typo, "", "raised AttributeError"),
+        pytest.param(has_a_typo, "", "raised AttributeError", marks=pytest.mark.provokes("program-raised")),
         (translates, "", ""),
         (misuses_amends, "the program raised DefinitionError", ""),
         (lambda rejection: pytest.fail("unexpected"), "a task of the case raised unexpected", ""),

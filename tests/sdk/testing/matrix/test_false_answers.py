@@ -12,7 +12,6 @@ import pytest
 from amends import DefinitionError, Guarantee, Rejected, Retry, Saga, Service
 from amends.http import HttpOutcomeUnknownError, send
 from amends.testing import FaultMatrix
-from amends.testing._matrix.keyed_requests import CHANGED_REQUEST
 from amends.testing._matrix.outcomes import FALSE_ABSENCE, FALSE_REJECTION, reached_limit
 from amends.v1.saga_pb2 import Failure
 
@@ -60,6 +59,7 @@ def test_a_lookup_must_not_take_an_error_for_absence():
     assert finding.startswith(f"{FALSE_ABSENCE}: after GET:/charges failed")
 
 
+@pytest.mark.provokes("lookup-missed-action")
 def test_a_lookup_that_retries_and_lags_only_warns():
     answers = count()
 
@@ -88,6 +88,7 @@ def test_a_409_that_is_told_apart_by_its_body_passes():
     assert result.warnings == ()
 
 
+@pytest.mark.provokes("unused-key-conflicts")
 def test_only_a_declared_host_answers_409_and_an_unused_one_warns():
     matrix = matrix_of(lambda: {"rejected": {409: "SOLD_OUT"}}, key_conflicts=["pay.exmaple"])
     assert not [case for case in matrix.cases() if "409" in case.name]
@@ -100,6 +101,7 @@ def test_key_conflicts_takes_only_host_names(hosts):
         matrix_of(key_conflicts=hosts)
 
 
+@pytest.mark.provokes("changed-request")
 def test_a_changed_request_warns_with_the_names_of_its_fields_and_no_value():
     numbers = count()
 
@@ -110,7 +112,7 @@ def test_a_changed_request_warns_with_the_names_of_its_fields_and_no_value():
     result = matrix_of(options).run("sale/pay/action/reply-lost")
     (warning,) = result.warnings
     assert result.consistent
-    assert warning.startswith(CHANGED_REQUEST)
+    assert warning.startswith("a request changed under one idempotency key")
     assert "json.items.0.at, params.nonce" in warning
     assert "secret" not in warning
 
@@ -141,6 +143,7 @@ def test_a_response_that_the_next_step_cannot_use_is_not_excused_as_a_limit():
     assert not reached_limit(Failure(step="ship", reason="BINDING_FAILED"))
 
 
+@pytest.mark.provokes("operator-without-fault")
 def test_a_saga_that_needs_an_operator_without_a_fault_warns():
     service = Service("answers.Mail", guarantee=Guarantee.KEY)
     attempts = count()
@@ -154,4 +157,6 @@ def test_a_saga_that_needs_an_operator_without_a_fault_warns():
     sale.retriable("mail", mail(sale.input), retry=Retry(maximum_attempts=1))
     world = SimpleNamespace(participants=lambda: {"mail": [service]}, check=lambda end: None)
     result = FaultMatrix(sale, input=Charge(), world=lambda: nullcontext(world)).run("sale/no-fault")
-    assert result.warnings == ("sale/no-fault needed an operator, although the matrix injected no fault",)
+    assert result.warnings == (
+        "sale/no-fault needed an operator, although the matrix injected no fault [operator-without-fault]",
+    )

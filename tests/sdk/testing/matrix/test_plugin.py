@@ -8,9 +8,11 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from amends.testing import plugin
 from tests.sdk.testing.matrix.accounts import sign_ups
 
 pytestmark = pytest.mark.slow
@@ -467,6 +469,14 @@ def test_check_that_always_fails_is_not_blamed_on_old_data_alone(tmp_path):
     assert any(hint.startswith("test_one:") for hint in hints), output
     assert any(hint.startswith("test_emptied:") for hint in hints), output
     assert all("Either the saga or the check has a bug" in hint for hint in hints), output
+
+
+@pytest.mark.provokes("ignored-mark-argument")
+def test_ignored_argument_of_the_mark_is_a_pytest_warning(request):
+    mark = pytest.mark.fault_matrix(9, seed=7).mark
+
+    with pytest.warns(pytest.PytestWarning, match="fault_matrix ignores 9, seed="):
+        plugin._warn_of_ignored(mark, SimpleNamespace(definition=request.node))
 
 
 @pytest.mark.exhaustive

@@ -228,6 +228,7 @@ def test_an_event_that_needs_the_order_still_overtakes_its_response():
     assert is_lost(matrix.run(EARLY))
 
 
+@pytest.mark.provokes("webhook-always-raises")
 def test_a_handler_that_never_accepts_a_late_event_gets_a_warning():
     async def lets_errors_through(client, world, saga_id, status):
         await client.signal(saga_id, "payment", Payment(status))

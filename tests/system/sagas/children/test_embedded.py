@@ -49,7 +49,9 @@ def test_an_open_saga_calls_its_handler(tmp_path):
     assert [(letter.saga_id, letter.error_reason) for letter in depot.letters.values()] == [("s", "FROZEN")]
 
 
-@pytest.mark.parametrize(("days", "is_warned"), [(80, True), (81, False)])
+@pytest.mark.parametrize(
+    ("days", "is_warned"), [pytest.param(80, True, marks=pytest.mark.provokes("purge-too-early")), (81, False)]
+)
 def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, is_warned):
     leg = Saga("long-leg", input=Parcel, timeout=timedelta(days=40))
     tour = Saga("long-tour", input=Parcel)

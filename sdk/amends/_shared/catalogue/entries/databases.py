@@ -1,1 +1,94 @@
 """Databases."""
+
+from amends._shared.catalogue.kinds import Level, WarningKind
+
+WAIT_IN_TRANSACTION = WarningKind(
+    "wait-in-transaction",
+    Level.NOTICE,
+    "amends.client",
+    "a caller waits for a saga inside a transaction on the PostgreSQL database {subject!r}. The steps cannot see its"
+    " writes, and a step that needs one of its locks is retried until the saga times out. Wait after the block, or use"
+    " amends.django.start_saga. Under ATOMIC_REQUESTS add @transaction.non_atomic_requests",
+    "Django's `ATOMIC_REQUESTS` puts every view in a transaction, which commits only after the wait. The log has the"
+    " caller's stack.",
+)
+TEST_ONLY_TRANSACTION = WarningKind(
+    "test-only-transaction",
+    Level.NOTICE,
+    "amends.django",
+    "the only transaction on database {subject!r} is the TestCase's, so start_saga would raise OutboxUseError in"
+    " production. Call it inside transaction.atomic()",
+    "Django's `TestCase` wraps each test in a transaction, which hides a missing `atomic()`. This is a"
+    " `RuntimeWarning`, and is logged instead where a filter turns warnings into errors.",
+)
+WRITE_OUTSIDE_BARRIER = WarningKind(
+    "write-outside-barrier",
+    Level.NOTICE,
+    "amends.barrier",
+    "{subject} wrote through another connection than the barrier's. That write can repeat in a retry, or remain after"
+    " a rollback. Use the step's session, and give the work of another database its own step",
+    "Only the writes in the barrier's transaction happen once. A session's own `get_bind()` must send UPDATE"
+    " statements where it sends a flush.",
+)
+OUTER_TRANSACTION = WarningKind(
+    "outer-transaction",
+    Level.NOTICE,
+    "amends.barrier",
+    "the barrier's session is inside an outer transaction, so a step is reported as done before it is durable. Bind"
+    ' the session to an engine. In a test, pass join_transaction_mode="create_savepoint", so that a step can roll back',
+    "Test suites often bind a session to a connection whose transaction they roll back. Accept the code there, and"
+    " never in production.",
+)
+POOL_EXHAUSTED = WarningKind(
+    "pool-exhausted",
+    Level.NOTICE,
+    "amends.barrier",
+    "refused a call because the database's connection pool is exhausted, or the database is slow to connect. A"
+    " request must close its session before it waits for a saga. Otherwise enlarge the pool, or set concurrency=",
+    "Requests that each hold a connection while they wait for a saga can leave none for its steps. The coordinator"
+    " retries the refused call.",
+)
+UNFORESEEN_BARRIER = WarningKind(
+    "unforeseen-barrier",
+    Level.NOTICE,
+    "amends.participant",
+    "the compensation of {subject} opens a barrier that amends did not foresee, so it may skip the undo of an"
+    ' unguarded send: declare Service("{service}", barrier=sessions), or barrier=amends.django.Database(), or'
+    " barrier=False if it has none",
+    "Without `barrier=` on its service, the SDK [guesses](inference.md) whether a step uses the barrier, and it"
+    " guessed wrong here. A declared database also makes the promise of `ignore_database_writes`.",
+)
+COMPENSATION_GOT_NONE = WarningKind(
+    "compensation-got-none",
+    Level.NOTICE,
+    "amends.participant",
+    "the compensation of {subject} got None and opened no barrier, so it may have left the action's work in place:"
+    ' declare Service("{service}", barrier=sessions), or barrier=amends.django.Database(), or barrier=False if it has'
+    " none",
+    "The action's response was lost. With `barrier=` on its service, the SDK reads that response from the barrier"
+    " before it calls the compensation.",
+)
+PURGE_TOO_EARLY = WarningKind(
+    "purge-too-early",
+    Level.NOTICE,
+    "amends.barrier",
+    "purging barrier rows older than {age}, but saga {subject!r} may run for {timeout}. If its steps use this"
+    " barrier, their retries and compensations would then need an operator; raise the purge age",
+    "A saga needs the barrier's rows until it has ended. The check sees only the sagas that the purging process has"
+    " imported.",
+)
+OUTBOX_AUTOCOMMIT = WarningKind(
+    "outbox-autocommit",
+    Level.NOTICE,
+    "amends.barrier",
+    "this session's connection is in AUTOCOMMIT, so outbox events are not atomic with its work: change the engine's"
+    " isolation_level",
+    "Each statement commits by itself, so a crash can keep the work and lose its events.",
+)
+OUTBOX_OUTER_COMMIT = WarningKind(
+    "outbox-outer-commit",
+    Level.NOTICE,
+    "amends.barrier",
+    "a Connection committed without its session's outbox events, so they may be lost: call session.commit() first",
+    "A session writes its events when it commits. If its connection commits first, the work is stored without them.",
+)

@@ -10,3 +10,69 @@ ATTEMPTS_EXCEED_BUDGET = WarningKind(
     " {total_s:g} s, which guarantees only {minimum}; set a longer total_timeout",
     "A call stops retrying when its attempts or its `total_timeout` are used up, whichever comes first.",
 )
+TIMEOUT_OVER_AN_HOUR = WarningKind(
+    "timeout-over-an-hour",
+    Level.NOTICE,
+    "amends.definition",
+    "step {subject}: a saga cannot use its timeout of {timeout}. {advice}",
+    "This is no error, because each call may override the timeout. A saga that calls the step without doing so is"
+    " refused.",
+)
+SESSION_ANNOTATION = WarningKind(
+    "session-annotation",
+    Level.NOTICE,
+    "amends.definition",
+    "transaction {subject} gets its session in `{parameter}`, so annotate that as a Session",
+    "A transaction that takes a request and one more parameter gets its session in the second, whatever the"
+    " annotation says.",
+)
+JSON_SKIPS_CODE = WarningKind(
+    "json-skips-code",
+    Level.NOTICE,
+    "amends.definition",
+    "saga {saga!r}: JSON for {payload} may skip {code}, and then keep a wrong value. Declare Saga(...,"
+    " built_by=service) to have that service run the class's constructor",
+    "The coordinator cannot run the validators and default factories of a Python class. See [build JSON"
+    " payloads](../guides/defining-sagas.md#build-json-payloads).",
+)
+FROZEN_DEFAULT = WarningKind(
+    "frozen-default",
+    Level.NOTICE,
+    "amends.definition",
+    "{where}: {owner}.{name} is not bound, so every saga gets the value that its default_factory returned when the"
+    " saga was defined. Bind it to a reference, such as an input field. For a fixed value, write"
+    " step.bind({owner})({name}=...) or nested({owner})({name}=...)",
+    "A declared saga builds each request once, and stores it in its definition.",
+)
+SUBCLASS_FIELDS_DROPPED = WarningKind(
+    "subclass-fields-dropped",
+    Level.NOTICE,
+    "amends.definition",
+    "{subclass} is sent as {declared}, without its fields {fields}. To keep them, declare the subclass, or a union of"
+    " both classes in a field",
+    "A [payload](payloads.md) has only the fields of its declared class.",
+)
+RELATIONSHIP_NOT_SENT = WarningKind(
+    "relationship-not-sent",
+    Level.NOTICE,
+    "amends.definition",
+    "{cls} is sent without its relationship {name}: send those rows apart",
+    "A payload carries the columns of a SQLModel row, but not the rows that it refers to.",
+)
+UNCHECKED_CONSTRAINT = WarningKind(
+    "unchecked-constraint",
+    Level.NOTICE,
+    "amends.definition",
+    "amends does not check the constraints of {subject}: declare them on a field of a Pydantic model",
+    'Only a Pydantic class checks a constraint such as `Field(gt=0)`. Anywhere else, as in `Signal("extend",'
+    " PositiveInt)`, it has no effect.",
+)
+UNMASKED_FIELD = WarningKind(
+    "unmasked-field",
+    Level.NOTICE,
+    "amends.definition",
+    "Field(repr=False) does not mask {subject}: use SecretStr, or mark a whole field, with Field(repr=False) in a"
+    " Pydantic model or field(repr=False) in a dataclass",
+    "Only a whole field can be masked. A mark inside another annotation has no effect, so operators can read the"
+    " value.",
+)

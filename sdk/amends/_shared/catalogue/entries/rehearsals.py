@@ -1,1 +1,90 @@
 """Rehearsals and the fault matrix."""
+
+from amends._shared.catalogue.kinds import Level, WarningKind
+
+REFUSED_PARTICIPANT = WarningKind(
+    "refused-participant",
+    Level.MISTAKE,
+    "amends.testing",
+    "ParticipantServer and embedded mode would refuse participant {participant!r}: {error}",
+    "A rehearsal serves some participants that production does not, such as one with an invalid name or too many"
+    " services.",
+)
+CLIENT_IN_ANOTHER_THREAD = WarningKind(
+    "client-in-another-thread",
+    Level.MISTAKE,
+    "amends.testing",
+    "embedded mode would refuse its client in another thread: use a SyncSagaClient there",
+    "A `SagaClient` belongs to the thread of its event loop.",
+)
+SKIPPED_SLEEP = WarningKind(
+    "skipped-sleep",
+    Level.MISTAKE,
+    "amends.testing",
+    "step {step!r} of saga {saga!r} did not sleep, because its time is before {begin} UTC, where virtual time begins;"
+    " give it a later time, such as Rehearsal.now plus a delay",
+    "Virtual time begins in 2100 or later, so a time that comes from the real clock has already passed.",
+)
+CHANGED_REQUEST = WarningKind(
+    "changed-request",
+    Level.MISTAKE,
+    "amends.testing",
+    "a request changed under one idempotency key: {point} at {host} was repeated with another {fields}. Many APIs"
+    " refuse that. Build the request from the step's input, and use current_step().step_time for a timestamp",
+    "Two requests to one route had the same key and another path, query or body. The warning names the fields and no"
+    " values. Headers, `auth=`, files and streams are not compared.",
+)
+UNUSED_KEY_CONFLICTS = WarningKind(
+    "unused-key-conflicts",
+    Level.MISTAKE,
+    "amends.testing",
+    "key_conflicts= lists {host!r}, but the saga sends it no idempotency key without a fault",
+    "The matrix injects no key conflict at that host. Check its spelling.",
+)
+OPERATOR_WITHOUT_FAULT = WarningKind(
+    "operator-without-fault",
+    Level.MISTAKE,
+    "amends.testing",
+    "{subject} needed an operator, although the matrix injected no fault",
+    "The saga opened a dead letter by itself. The matrix retried it, and checked the usual outcome.",
+)
+LOOKUP_MISSED_ACTION = WarningKind(
+    "lookup-missed-action",
+    Level.MISTAKE,
+    "amends.testing",
+    "{finding}. That is correct only if the lookup reads data that lags",
+    "A lookup found nothing, although its action had succeeded. A saga that trusts that answer leaves the work in"
+    " place.",
+)
+WEBHOOK_ALWAYS_RAISES = WarningKind(
+    "webhook-always-raises",
+    Level.MISTAKE,
+    "amends.testing",
+    "the webhook of {subject} raised {error} on every delivery of an event. If no repeat can succeed, acknowledge the"
+    " event. If it plays a user's request, let it record the view's refusal instead of raising",
+    "A provider repeats an event until its webhook answers with a success. The matrix gave up, and went on to the"
+    " next event.",
+)
+SECOND_SAGA = WarningKind(
+    "second-saga",
+    Level.MISTAKE,
+    "amends.testing",
+    "the program of {subject!r} opens a second saga, which the matrix does not test",
+    "A matrix follows one saga in each run, and refuses another. Give the second saga a matrix of its own.",
+)
+PROGRAM_RAISED = WarningKind(
+    "program-raised",
+    Level.MISTAKE,
+    "amends.testing",
+    "the program of {subject!r} raised {error}, which may be a bug in its error handling. If it reports a failure on"
+    " purpose, write `raise ... from error`",
+    "After a fault, a client-driven program may pass on a rejection, a rollback, a timeout or the injected error, or"
+    " raise its own exception `from` one. It raised something else.",
+)
+IGNORED_MARK_ARGUMENT = WarningKind(
+    "ignored-mark-argument",
+    Level.NOTICE,
+    "",
+    "{mark} ignores {arguments}: it takes matrices, and either sample= or every=",
+    "The arguments leave out no case. pytest shows this as a `PytestWarning`.",
+)

@@ -12,3 +12,154 @@ FLASK_CONTEXT = WarningKind(
     " `contextvars.Context().run(asyncio.run, server.serve())`. Then enter `with app.app_context():` in each step that"
     " needs it.",
 )
+STEP_NOT_RUN = WarningKind(
+    "step-not-run",
+    Level.MISTAKE,
+    "amends.participant",
+    "{subject}(...) only describes a call, and runs nothing: pass it to a saga or a client. To run a step's code,"
+    " call its `function`",
+    "Code called a step as if it were a plain function, and dropped the result. Outside a step, this is a"
+    " `RuntimeWarning`, as for a coroutine that is never awaited.",
+)
+REFUSAL_BY_RESULT = WarningKind(
+    "refusal-by-result",
+    Level.MISTAKE,
+    "amends.participant",
+    "step {subject} returned {result}, which counts as a success, so its compensation runs. If the step did nothing,"
+    " raise Rejected",
+    "The step returned `False` or `None`, and its compensation cannot see that. A declared saga can also pass"
+    " `rejected_if=`. Or let the compensation take `response`, and skip its work.",
+)
+COMPENSATION_RETURNED_FALSE = WarningKind(
+    "compensation-returned-false",
+    Level.MISTAKE,
+    "amends.participant",
+    "the compensation {subject} returned False, but its step counts as undone. Raise an exception if the work is not"
+    " undone, and otherwise return None",
+    "The coordinator retries a compensation only if it raises.",
+)
+AMBIGUOUS_REJECTION = WarningKind(
+    "ambiguous-rejection",
+    Level.MISTAKE,
+    "amends.participant",
+    "step {subject} was rejected through rejects= after {cause}, so it is not compensated. If the work may be done,"
+    " raise an exception that rejects= does not name. Otherwise raise Rejected",
+    "A rejection says that the step did nothing. This exception had a cause, such as a server error, after which the"
+    " work may have been done.",
+)
+UNDECLARED_ARGUMENT = WarningKind(
+    "undeclared-argument",
+    Level.MISTAKE,
+    "amends.participant",
+    "{subject} ignores an argument or a field that its caller has sent, because this process knows only {declared}."
+    " Deploy a new parameter or field here before any caller passes it",
+    "The caller has newer code than this worker, which runs the function without the new value. See [changing"
+    " code](../guides/changing-code.md).",
+)
+LATE_SUCCESS = WarningKind(
+    "late-success",
+    Level.MISTAKE,
+    "amends.participant",
+    "the handler of {subject} succeeded after its deadline, and its step has nothing to undo, so any effect may have"
+    " followed a rollback. Raise its timeout=. If a late effect would do harm, give the step a compensation",
+    "A rollback cannot take back the effect of [a step with nothing to"
+    " undo](definitions.md#steps-with-nothing-to-undo).",
+)
+HANDLER_TIMEOUT = WarningKind(
+    "handler-timeout",
+    Level.NOTICE,
+    "amends.participant",
+    "the handler of {subject} used up its timeout, which had {left_s:g} s left when the handler started{attempt}. If"
+    " it needs longer, set timeout= on its Service or its step in the saga. If it waits for a pool, set concurrency=",
+    "The outcome of an attempt that times out is unknown, so the coordinator retries the call.",
+)
+STATUS_IS_NO_REJECTION = WarningKind(
+    "status-is-no-rejection",
+    Level.NOTICE,
+    "amends.participant",
+    "the handler of {method} ended with {status}, which is no rejection, so the call is retried{attempt}. If the"
+    " handler refuses the request for good, raise Rejected or use FAILED_PRECONDITION",
+    "The handler used a gRPC status that reads like a refusal, but that [does not prove](calls.md) that it did"
+    " nothing.",
+)
+CALLS_QUEUED = WarningKind(
+    "calls-queued",
+    Level.NOTICE,
+    "amends.participant",
+    "calls are queued for the {subject}: it runs {active}, and leaves the rest of {pool}={size} to other methods in"
+    " case it hangs. If it needs more at once, raise that limit or set concurrency= on the step",
+    "No method may take all the threads or the whole capacity of a participant. This matters if its calls wait for"
+    " each other, or have tight deadlines.",
+)
+CHECKPOINT_MISMATCH = WarningKind(
+    "checkpoint-mismatch",
+    Level.NOTICE,
+    "amends.participant",
+    "the checkpoint of step {subject} does not fit {kind!r}, so the step begins again",
+    "An earlier attempt stored a checkpoint that this code cannot read, usually after a deployment has changed its"
+    " class.",
+)
+UNWATCHED_REPORTS = WarningKind(
+    "unwatched-reports",
+    Level.NOTICE,
+    "amends.participant",
+    "no coordinator asks for the reports of step {subject}, so a rollback cannot stop it, and a restart may repeat"
+    " its work. Let calls of amends.internal.v1alpha1.LongStepService through your proxy and interceptors",
+    "This is expected if the saga began before the step had `heartbeat=`, or if the coordinator's release has no"
+    " heartbeats. A step that blocks the event loop causes it too: make that a `def` step.",
+)
+REJECTION_METADATA_DROPPED = WarningKind(
+    "rejection-metadata-dropped",
+    Level.NOTICE,
+    "amends.participant",
+    "dropped entries of a rejection's metadata to stay within {limit} bytes",
+    "The metadata of `Rejected` travels in gRPC trailers, which proxies limit. Send an id instead of a large value.",
+)
+TRAILERS_DROPPED = WarningKind(
+    "trailers-dropped",
+    Level.NOTICE,
+    "amends.participant",
+    "dropped trailers to stay within {limit} bytes: {subject}",
+    "Oversized trailers would turn a rejection into an unknown outcome, so the SDK drops the largest.",
+)
+NO_CAPACITY = WarningKind(
+    "no-capacity",
+    Level.NOTICE,
+    "amends.participant",
+    "participant {subject} registers without capacity=. In a burst, calls can time out in its gRPC server's queue and"
+    " run again. Give its Announcer and interceptor the most calls that it can run at once, or capacity=0 for no"
+    " limit",
+    "An `Announcer` cannot see how many calls your own server can run. With `capacity=`, the other calls wait at the"
+    " coordinator.",
+)
+INCOMPATIBLE_CODE = WarningKind(
+    "incompatible-code",
+    Level.NOTICE,
+    "amends.participant",
+    "{subject}",
+    "A participant has started with code that does not fit some unfinished sagas. The warning names the steps and the"
+    " problem, as `amends check --against` does before a deployment. See [changing code](../guides/changing-code.md).",
+)
+HTTP_202 = WarningKind(
+    "http-202",
+    Level.NOTICE,
+    "amends.http",
+    "{subject} returned 202, which is an unknown outcome. If it means success, pass succeeded={{202}}",
+    "`202 Accepted` says that the work has begun, and it may still fail. See [HTTP steps](../guides/http.md).",
+)
+GONE_IN_ACTION = WarningKind(
+    "gone-in-action",
+    Level.NOTICE,
+    "amends.http",
+    "gone= has no effect on {subject}, which is sent by an action. To accept the API's 404 there, pass the predicate"
+    " as rejected=, and catch Rejected",
+    "`gone=` tells a compensation or a lookup that the work does not exist. An action has no use for it.",
+)
+BLOCKED_EVENT_LOOP = WarningKind(
+    "blocked-event-loop",
+    Level.NOTICE,
+    "amends.participant",
+    "the timeout of the async handler of {subject} came {late_s:.1f} s late{attempt}. Either the process gets too"
+    " little CPU time, or some code has blocked the event loop: put blocking calls in a sync handler (`def`)",
+    "A blocking call in an `async def` step stops every other call of its process. A `def` step runs in a thread.",
+)

@@ -1,0 +1,92 @@
+"""A program sees the code and subject of each warning, and accepts one in a rehearsal and in a fault matrix."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
+
+import pytest
+
+from amends import Committed, RunningSaga
+from amends.testing import FaultMatrix
+from amends.testing._matrix.report import warning_lines
+from tests.sdk.functions.shop import MINUTE, SECOND, Item, first_of
+from tests.support.virtual_time import on_virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+
+def withdrawing(shop):
+    call = shop.down_until(600, "send")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("pay", shop.do("pay"))
+        await first_of(saga.call("bill", call), saga.call("ship", call), saga.sleep("limit", 10 * SECOND))
+
+    return flow
+
+
+@pytest.mark.parametrize(
+    ("accepted", "subjects"),
+    [
+        ("dropped-call", ["flow.bill"]),
+        ("withdrawn-call:bill", ["flow.ship"]),
+        ("withdrawn-call:flow", []),
+        ("withdrawn-call", []),
+    ],
+)
+@on_virtual_time
+async def test_accepting_one_step_leaves_the_others(shop, accept_warnings, accepted, subjects):
+    accept_warnings(accepted)
+
+    result = await shop.run(withdrawing(shop))
+
+    assert isinstance(result, Committed)
+    assert sorted({warning.subject for warning in shop.rehearsal.warnings}) == subjects
+    assert all(warning.code == "withdrawn-call" for warning in shop.rehearsal.warnings)
+
+
+def test_matrix_keeps_notices_apart_from_mistakes(shop, accept_warnings):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        saga.set_status("long" * 1_000)
+        await saga.call("seat", shop.do("seat"))
+        shop.do("pay")
+
+    @asynccontextmanager
+    async def world():
+        yield SimpleNamespace(participants=lambda: {"shop": [shop.service]}, check=lambda _: None)
+
+    accept_warnings("dropped-call")
+    matrix = FaultMatrix(flow, input=Item(), world=world)
+
+    result = matrix.run(matrix.cases()[0])
+
+    assert result.warnings == ()
+    assert [notice.code for notice in result.notices] == ["status-cut"]
+    assert f"notice: {result.notices[0]}" in warning_lines(result)
+
+
+@pytest.mark.provokes("task-outlives-run")
+@on_virtual_time
+async def test_task_that_swallows_its_cancellation_gets_a_notice(shop):
+    may_end = False
+
+    async def linger():
+        while not may_end:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        shop.log.append(asyncio.create_task(linger()))
+        await saga.pivot("pay", shop.do("pay"))
+
+    async with shop.started(flow) as handle:
+        await shop.end(handle)
+        await asyncio.sleep(MINUTE.total_seconds())
+        may_end = True
+        shop.log[0].cancel()
+
+    assert [notice.code for notice in shop.rehearsal.notices] == ["task-outlives-run"]
+    assert shop.rehearsal.warnings == []
