@@ -5,6 +5,8 @@ from datetime import timedelta
 import pytest
 
 import amends
+from amends.testing import OperatorRequiredError, Rehearsal
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.slow
 
@@ -42,12 +44,21 @@ async def charge_with_lookup() -> str:
 
 @charge_with_lookup.lookup
 async def find_charge() -> str | None:
-    return "charge-1"
+    return None
+
+
+@charge_with_lookup.compensate
+async def refund_if_found() -> None: ...
 
 
 @cards.saga(timeout=timedelta(minutes=5))
 async def pay_with_lookup(saga: amends.RunningSaga) -> None:
-    await saga.pivot(charge_with_lookup())
+    await saga.call(charge_with_lookup())
+
+
+@cards.saga(timeout=timedelta(minutes=5))
+async def try_to_pay(saga: amends.RunningSaga, has_lookup: bool) -> None:
+    await saga.try_call(charge_with_lookup() if has_lookup else charge(fails_first=True))
 
 
 def distrust_lines(caplog):
@@ -85,3 +96,16 @@ async def test_step_with_a_lookup_is_not_told_to_add_one(caplog, tmp_path):
     (line,) = distrust_lines(caplog)
     assert "lookup=" not in line
     assert "sealed=" in line
+
+
+@pytest.mark.parametrize("has_lookup", [False, True])
+@on_virtual_time
+async def test_dead_letter_suggests_a_lookup_only_to_a_step_without_one(has_lookup):
+    async with Rehearsal({"shop": [cards]}) as rehearsal:
+        handle = await rehearsal.client.start(try_to_pay(has_lookup))
+        with pytest.raises(OperatorRequiredError):
+            await rehearsal.settled(handle.saga_id)
+        letter = (await handle.get()).dead_letters[-1]
+
+    assert "the function waits for this step" in letter.last_error
+    assert ("give it a lookup" in letter.last_error) != has_lookup
