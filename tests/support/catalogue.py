@@ -12,6 +12,7 @@ from amends._shared.catalogue.kinds import WarningKind, WarningText
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "provokes(*codes): the test must cause these warnings in its own process")
+    config.addinivalue_line("markers", "expects_warning(*codes): a program of the manual or an example may log these")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -12,7 +13,8 @@ import grpc
 
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
-from tests.support.docs.pages import commands, matches, named_files
+from tests.support.docs.pages import blocks, commands, matches, named_files
+from tests.support.docs.warning_check import warnings_in
 from tests.support.processes import free_port, spawn
 from tests.support.waiting import eventually_blocking
 
@@ -56,6 +58,7 @@ class Terminal(ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.folder = folder
+        self.shown_warnings = set()
         self._job_count = 0
         self.ports = {shown: free_port() for shown in (7070, 7101, 7300)}
         self.environment = {
@@ -65,6 +68,8 @@ class Terminal(ExitStack):
             "AMENDS_COORDINATOR": self.address(7070),
             "NO_COLOR": "1",
             "PYTHONUNBUFFERED": "1",
+            # pytest prints nothing that a passing test has logged.
+            "PYTEST_ADDOPTS": f"--log-file-mode=a --log-file={shlex.quote(str(folder / 'pytest.log'))}",
         }
 
     def address(self, shown_port):
@@ -75,6 +80,7 @@ class Terminal(ExitStack):
 
     def copy(self, *pages):
         for page in pages:
+            self.shown_warnings.update(warnings_in("".join(blocks(page, "console"))))
             for name, text in named_files(page).items():
                 self.write(name, text)
 

@@ -6,7 +6,10 @@ import pytest
 
 from tests.support.docs.no_inference import NoInference
 from tests.support.docs.terminal import Terminal
+from tests.support.docs.warning_check import expected_warnings
 from tests.support.processes import CHECKOUT
+
+__all__ = ["expected_warnings"]
 
 
 def pytest_collectstart(collector):
@@ -14,12 +17,13 @@ def pytest_collectstart(collector):
 
 
 @pytest.fixture
-def terminal(tmp_path):
+def terminal(tmp_path, expected_warnings):
     """No program of the manual may patch the standard library."""
     with Terminal(tmp_path) as terminal:
         terminal.inference = NoInference(terminal)
         yield terminal
     terminal.inference.check()
+    expected_warnings.update(terminal.shown_warnings)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import pytest
 from tests.support.docs.no_inference import NoInference
 from tests.support.docs.pages import DOCS
 from tests.support.docs.terminal import Terminal
+from tests.support.docs.warning_check import assert_no_warning, logs_in
 
 USE_THE_REST = """
 import asyncio
@@ -83,6 +84,7 @@ def terminal(tmp_path_factory):
         terminal.store = terminal.follow(DOCS / "guides" / "client-driven.md")["python store.py &"]
         yield terminal
     inference.check()
+    assert_no_warning(logs_in(terminal.folder), terminal.shown_warnings)
 
 
 def test_resume_effect_and_matrix_examples(terminal):

@@ -13,6 +13,7 @@ from amends.v1 import saga_pb2
 from amends.v1.saga_definition_pb2 import StepKind
 from amends_coordinator.definitions.validation.registration import resolve
 from bank.saga import transfer
+from tests.support.docs.warning_check import assert_no_warning, logs_in
 from tests.support.waiting import eventually, pause
 from tests.system.examples.banks import ALICE, BOB, IN_ALL, bank_system, transfer_of
 
@@ -34,6 +35,7 @@ async def _system(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Ba
     """A coordinator and both banks, for all tests of this module."""
     async with bank_system(tmp_path_factory.mktemp("banks")) as system:
         yield system
+    assert_no_warning(logs_in(system.data))
 
 
 @pytest_asyncio.fixture(loop_scope="module", name="client")
