@@ -152,7 +152,7 @@ async def test_closed_connection_suggests_tls_only_before_plaintext_has_worked(
             await stack.enter_async_context(server)
         await eventually(lambda: "is not announced" in caplog.text, what="the failure is logged")
 
-    assert ("it has stopped, or it requires TLS" in caplog.text) != was_announced
+    assert ("requires TLS" in caplog.text) != was_announced
 
 
 async def test_failed_registration_is_retried() -> None:
