@@ -14,7 +14,7 @@ from typing import Any, NoReturn, TypeAlias
 from weakref import ref
 
 from amends._shared.catalogue.emitting import Collector, current_collector, emit
-from amends._shared.catalogue.entries.steps import STEP_NOT_RUN
+from amends._shared.catalogue.entries.steps import STEP_NOT_RUN, UNUSED_STEP_CALL
 from amends._shared.current_step import step_variable
 
 WeakCalls: TypeAlias = list[tuple[ref[object], str]]
@@ -62,16 +62,23 @@ class DropWarning:
             return
         if self._saga_id:
             emit(STEP_NOT_RUN(self.name), saga_id=self._saga_id, collector=self._collector, repeat=True)
+        elif not self.is_plain:
+            emit(UNUSED_STEP_CALL(self.name), collector=self._collector)
         else:
             # Python's filters decide whether this repeats, and it counts in no rehearsal, so it gets its own collector.
             warning = STEP_NOT_RUN(self.name)
             emit(warning, collector=Collector(), log=partial(warnings.warn, category=RuntimeWarning, stacklevel=3))
 
 
-def drop_warning(name: str, *, is_plain: bool = False) -> DropWarning | None:
-    """In a step, every call needs a warning: the step may raise, or drop the call in a task that outlives it."""
+def drop_warning(name: str, *, is_plain: bool = False, is_function: bool = False) -> DropWarning | None:
+    """In a step, every call needs a warning: the step may raise, or drop the call in a task that outlives it.
+
+    Outside a saga function, so does each call of a Python function, which may have had callers before it became a step.
+    """
     step = step_variable.get(None)
-    return DropWarning(name, step, is_plain=is_plain) if step or is_plain else None
+    if step or is_plain or (is_function and unused_in_run.get() is None):
+        return DropWarning(name, step, is_plain=is_plain)
+    return None
 
 
 def note_described(call: object, step: str) -> None:

@@ -36,6 +36,33 @@ async def test_event_that_is_taken_for_its_value_warns(shop, is_blocking, answer
     assert "tested the event of signal 'approved' and never read its value" in warning
 
 
+@pytest.mark.provokes("compared-event")
+@on_virtual_time
+async def test_event_that_is_compared_with_a_value_gets_a_notice(shop):
+    async def sale(saga: RunningSaga, item: Item) -> None:
+        if await saga.receive(approved) == "reject":
+            raise Rejected("the sale was declined")
+
+    assert await warnings_after(shop, sale, False) == []
+    (notice,) = shop.rehearsal.notices
+    assert "compared the event of signal 'approved' with a value" in notice
+
+
+@on_virtual_time
+async def test_event_that_is_compared_with_other_signals_is_silent(shop):
+    declined = Signal("declined")
+
+    @shop.saga(signals=[approved, declined])
+    async def sale(saga: RunningSaga, item: Item) -> bool:
+        return await saga.receive(approved, declined) in (declined, "declined", None)
+
+    async with shop.started(sale) as handle:
+        await handle.signal(approved, True, event_id="answer")
+        assert await handle.result() is False
+
+    assert shop.rehearsal.notices == []
+
+
 @on_virtual_time
 async def test_value_that_is_read_after_a_wait_is_silent(shop):
     async def sale(saga: RunningSaga, item: Item) -> None:

@@ -20,6 +20,7 @@ from amends._definition.saga_functions import SagaFunction
 from amends._definition.signals import EventUses, Received, Signal
 from amends._definition.steps import StepKind
 from amends._definition.unused_calls import note_used
+from amends._shared.catalogue.entries.functions import COMPARED_EVENT
 from amends._shared.saga_functions import REPLY_INFIX, signal_of, wait_step
 from amends.errors import DefinitionError
 from amends.participant._runs.run import Run
@@ -76,7 +77,7 @@ class Inbox:
 
         signal = by_name[signal_of(outcome.name)]
         value: object = unpack(outcome.response, signal.value_type, f"signal {signal.name!r}")
-        uses = EventUses()
+        uses = EventUses(on_comparison=self._check_comparison)
         event = Received(signal, self._run.taken_counts[signal.name], value, uses)
 
         # With a timeout or several signals, a test of the event has a purpose, and only a False is surely lost.
@@ -86,6 +87,12 @@ class Inbox:
         if signal.name in self._function.replies:
             self._run.mistakes.unanswered[signal.name, event.number] = weakref.ref(event)
         return event
+
+    def _check_comparison(self, name: str, other: object) -> None:
+        """Code may compare an event with any of its function's signals, but hardly with anything else."""
+        is_signal_name = isinstance(other, str) and other in self._function.signals
+        if not (is_signal_name or isinstance(other, Signal | Received | None)):
+            self._run.mistakes.add(COMPARED_EVENT, name)
 
     async def answer(self, event: Received[Any, Any], value: object, *, reason: str = "", message: str = "") -> None:
         """Store a reply, or with a `reason`, a refusal."""

@@ -214,6 +214,20 @@ def test_former_caller_of_a_step_is_told_that_nothing_ran():
         bool(step("visa"))
 
 
+@pytest.mark.provokes("unused-step-call")
+def test_former_caller_of_a_step_that_takes_a_class_gets_a_notice(caplog):
+    @service().step
+    def book(stay: Stay) -> Booking:
+        return Booking(1)
+
+    Saga("trip", input=Stay).pivot("book", book(Stay("Oslo")))
+    assert not caplog.messages
+
+    book(Stay("Oslo"))
+    (notice,) = caplog.messages
+    assert notice.startswith("book(...) only describes a call, and runs nothing")
+
+
 def test_compensation_with_one_parameter_is_not_run_as_if_it_described_a_call():
     step = service().step(charge)
 

@@ -119,6 +119,14 @@ UNREAD_EVENT_VALUE = WarningKind(
     "`if await saga.receive(approved):` takes a refusal for an approval, because it tests the event and not the value"
     " inside it.",
 )
+COMPARED_EVENT = WarningKind(
+    "compared-event",
+    Level.NOTICE,
+    "amends.participant",
+    "the saga function {function} compared the event of signal {name!r} with a value, which it never equals. Compare"
+    " `event.value` instead",
+    'An event equals only its `Signal` and the name of that signal. So `if event != "reject":` approves every answer.',
+)
 FALSE_RESULT_COMPENSATED = WarningKind(
     "false-result-compensated",
     Level.MISTAKE,

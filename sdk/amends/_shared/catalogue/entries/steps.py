@@ -21,6 +21,14 @@ STEP_NOT_RUN = WarningKind(
     "Code called a step as if it were a plain function, and dropped the result. Outside a step, this is a"
     " `RuntimeWarning`, as for a coroutine that is never awaited.",
 )
+UNUSED_STEP_CALL = WarningKind(
+    "unused-step-call",
+    Level.NOTICE,
+    "amends.participant",
+    STEP_NOT_RUN.text,
+    "Ordinary code called a step that takes one payload class and returns another, and dropped the result. Nothing"
+    " ran. Accept it if the code builds such calls and uses only some of them.",
+)
 REFUSAL_BY_RESULT = WarningKind(
     "refusal-by-result",
     Level.MISTAKE,
