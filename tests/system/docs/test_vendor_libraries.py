@@ -1,6 +1,7 @@
 """Runs the guide's code and its three mistakes with the real `stripe` package, against a mock."""
 
 import asyncio
+import re
 import runpy
 import socket
 import sys
@@ -84,6 +85,20 @@ def test_guide_describes_the_installed_library():
 def test_guide_gets_no_warning(checkout, caplog):
     assert checkout().state == Saga.STATE_COMMITTED
     assert [record.message for record in caplog.records if record.levelname == "WARNING"] == []
+
+
+@pytest.mark.provokes("short-idempotency-window")
+def test_warning_of_a_longer_saga_can_be_accepted_as_the_guide_says(checkout, caplog, accept_warnings):
+    longer = {"saga(timeout=timedelta(days=1))": "saga(timeout=timedelta(days=2))"}
+    (spelling,) = re.findall(r"accept that warning.* as `(.+?)`", GUIDE.read_text("utf-8"))
+    checkout(edits=longer)
+    assert "[short-idempotency-window]" in caplog.text
+
+    caplog.clear()
+    accept_warnings(spelling)
+    checkout(edits=longer, is_up=False)
+
+    assert "[short-idempotency-window]" not in caplog.text
 
 
 @pytest.mark.parametrize("faults", [[], [429, 503, LOST, 409], repeat(LOST)], ids=["at once", "retry", "lookup"])
