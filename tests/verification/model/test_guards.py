@@ -170,6 +170,7 @@ WITHOUT = (
     Without("termination_replaces", _never, replace(ALONE, operator=True, terminate=True), "L1"),
     Without("response_is_final", _always, replace(ALONE, rounds=2, declines=True), "S4"),
     Without("may_have_declined", _never, DECLINES, "S4"),
+    Without("may_have_met_conflict", _never, replace(RESOURCE, names="taken"), "S4"),
     Without("is_known_to_have_happened", _never, ADDED, "S4"),
     Without("may_undo_unrecorded", _always, replace(ADDED, guarantee=Guarantee.BARRIER), "S4"),
     Without("row_is_in_doubt", _never, replace(ADDED, released=True), "S4"),

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.commands import RetryDeadLetter, Terminate
+from amends_coordinator.core.model.answer import CONFLICT
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
 from amends_coordinator.core.model.ids import declared_name
@@ -649,7 +650,7 @@ def conflicts_are_reported(move: Move) -> Iterator[str]:
     for name, step in assumptions:
         if name in ("UNKNOWN_ACTION_UNDONE", "OWN_RESOURCE_REMOVED") and ("NO_OTHER_OWNER", step) not in assumptions:
             attempts = saga.intent(step, Direction.ACTION).attempts
-            if any(attempt.status_code == "ALREADY_EXISTS" for attempt in attempts):
+            if any(CONFLICT in (attempt.status_code, attempt.reason) for attempt in attempts):
                 yield f"{step} has met a conflict, and its assumption does not say so"
 
 
