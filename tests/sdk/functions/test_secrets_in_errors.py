@@ -16,7 +16,7 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from amends import DefinitionError, Rejected, Retry, RunningSaga, Saga, Service
+from amends import DefinitionError, Rejected, Retry, RunningSaga, Saga, Service, TryLater, WiringFault
 from amends._operator.errors import CommandError
 from amends._operator.payloads import pack_payload
 from amends.participant._dispatch.user_functions import action_of
@@ -173,6 +173,12 @@ def test_repr_that_the_application_has_changed_is_dropped_too(quote):
     assert CANARY not in message
 
 
+def test_message_that_begins_with_the_name_of_its_class_is_kept():
+    cause = RuntimeError("RuntimeError(409, 'version conflict')")
+
+    assert rejection_message(wrapping(cause, f"{cause}"), Login()) == "RuntimeError(409, 'version conflict')"
+
+
 def test_cause_without_a_message_of_its_own_keeps_only_its_plain_arguments():
     cause = RuntimeError("declined", 402, {"Signature": CANARY})
 
@@ -191,6 +197,8 @@ def test_cause_without_a_message_of_its_own_keeps_only_its_plain_arguments():
         ('{"url":"https://pay.test/?key=4242","why":"declined"}', '{"url":"https://pay.test/","why":"declined"}'),
         ("{'Authorization': 'Bearer 4242', 'Age': '1'}", "{'Authorization': '[REDACTED]', 'Age': '1'}"),
         ("[(b'x-api-key', b'4242')]", "[(b'x-api-key', b'[REDACTED]')]"),
+        ("{'apikey': '4242'}", "{'apikey': '[REDACTED]'}"),
+        ("Illegal value b'Bearer made_up_42424242424242\\n'", "Illegal value b'Bearer [REDACTED]\\n'"),
     ],
 )
 def test_any_text_loses_the_credentials_of_urls_and_headers(text, kept):
@@ -198,7 +206,14 @@ def test_any_text_loses_the_credentials_of_urls_and_headers(text, kept):
 
 
 @pytest.mark.parametrize(
-    "text", ["Sold out. Tea/coffee? Why?!", "write to ann@shop.test about order #7", "authorization: declined (51)"]
+    "text",
+    [
+        "Sold out. Tea/coffee? Why?!",
+        "write to ann@shop.test about order #7",
+        "authorization: declined (51)",
+        "Bearer authentication has failed",
+        "2 KeyError(s) in your order: fix them",
+    ],
 )
 def test_own_words_are_kept(text):
     assert rejection_message(wrapping(KeyError("tea"), text), Login()) == text
@@ -252,6 +267,57 @@ async def test_stored_errors_of_a_saga_quote_no_secret(mistake):
     stored = saga.failure.message + "".join(entry.last_error for entry in (*saga.intents, *saga.dead_letters))
     assert stored
     assert CANARY not in stored
+
+
+def httpx_decline():
+    request = httpx.Request("POST", f"https://pay.test/charges?key={CANARY}")
+    httpx.Response(402, request=request).raise_for_status()
+
+
+async def stored_errors_of(action):
+    shop = Shop()
+
+    @shop.service.step(compensation=False, retry=Retry(maximum_attempts=1))
+    async def charge() -> None:
+        action()
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.call(charge())
+
+    async with shop.started(flow) as handle:
+        await asyncio.sleep(30)
+        saga = await handle.get()
+    return saga.failure.message + "".join(intent.last_error for intent in saga.intents)
+
+
+@pytest.mark.parametrize("refusal", [Rejected, TryLater, WiringFault])
+@pytest.mark.parametrize("quote", [str, repr])
+@on_virtual_time
+async def test_own_refusal_that_quotes_a_library_loses_its_credentials(refusal, quote):
+    def charge():
+        try:
+            httpx_decline()
+        except httpx.HTTPError as error:
+            raise refusal(f"no payment: {quote(error)}") from error
+
+    stored = await stored_errors_of(charge)
+
+    assert "'402 Payment Required' for url 'https://pay.test/charges'" in stored
+    assert CANARY not in stored
+
+
+@on_virtual_time
+async def test_own_refusal_that_quotes_no_library_keeps_its_link():
+    advice = "pay at https://shop.test/pay?order=7"
+
+    def charge():
+        try:
+            httpx_decline()
+        except httpx.HTTPError as error:
+            raise Rejected(advice) from error
+
+    assert advice in await stored_errors_of(charge)
 
 
 def test_value_in_place_of_a_declared_call_is_not_quoted():

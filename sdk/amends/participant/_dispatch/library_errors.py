@@ -18,6 +18,8 @@ from typing import Any
 from amends._shared.optional_classes import is_any_of
 from amends._shared.tracing import exception_message
 
+INSTALLED_PACKAGE = re.compile(r".*(site|dist)-packages[/\\][^/\\]+")
+
 _ALWAYS = ""
 _NEVER = "(?!)"
 
@@ -30,8 +32,8 @@ class _Rule:
     """The request may have been sent, and no reply has arrived."""
     refused: str = _ALWAYS
     """The request was not sent, or the server has answered it."""
-    has_subclasses: bool = True
-    """The rule covers subclasses too. Those of a database's connection error are mostly answers, such as a deadlock."""
+    covers_subclasses: bool = True
+    """The subclasses of a database's connection error are mostly answers, such as a deadlock."""
     status: Callable[[Any], object] | None = None
     """Reads the HTTP status."""
     is_unreadable: bool = False
@@ -48,7 +50,7 @@ _RESPONSE = _Rule(status=attrgetter("response.status_code"), is_5xx_a_mistake=Tr
 _LIBPQ = _Rule(
     lost="consuming input failed|server closed the connection|could not receive data|SSL (SYSCALL|connection has been)",
     refused="connection (failed|is bad|to server)|failed to resolve|could not translate|the connection is closed",
-    has_subclasses=False,
+    covers_subclasses=False,
 )
 
 _HTTPX_ERRORS = ("ReadError", "ReadTimeout", "WriteError", "WriteTimeout", "RemoteProtocolError", "DecodingError")
@@ -89,7 +91,7 @@ _RULES = {
     "psycopg.OperationalError": _LIBPQ,
     "psycopg2.OperationalError": _LIBPQ,
     "psycopg2.DatabaseError": _LIBPQ,
-    "pymongo.errors.AutoReconnect": _Rule(".*: connection closed", r".*Connection refused", has_subclasses=False),
+    "pymongo.errors.AutoReconnect": _Rule(".*: connection closed", r".*Connection refused", covers_subclasses=False),
     "pymongo.errors.NetworkTimeout": _UNCLEAR,
     "pymongo.errors.NotPrimaryError": _UNCLEAR,  # A primary can step down during the write.
     "pymongo.errors.ProtocolError": _LOST,
@@ -98,7 +100,7 @@ _RULES = {
     "redis.exceptions.ConnectionError": _Rule(
         lost="Connection closed by server|Error while reading",
         refused="Error .*connecting to|No connection available",
-        has_subclasses=False,
+        covers_subclasses=False,
     ),
     "redis.exceptions.InvalidResponse": _LOST,
     "redis.exceptions.TimeoutError": _UNCLEAR,
@@ -116,7 +118,7 @@ _RULES = {
     "urllib3.exceptions.ProtocolError": _LOST,
     "urllib3.exceptions.ReadTimeoutError": _LOST,
     # Any client that reads a socket itself may raise these.
-    "builtins.ConnectionError": _Rule(refused=_NEVER, has_subclasses=False),
+    "builtins.ConnectionError": _Rule(refused=_NEVER, covers_subclasses=False),
     "builtins.EOFError": _UNCLEAR,
 }
 
@@ -140,6 +142,11 @@ def is_known(error: BaseException) -> bool:
     """Return whether an exception is one of Python's own, or derives from a class of a library in the table."""
     packages = [package_of(base.__module__) for base in type(error).__mro__]
     return packages[0] in _STANDARD_MODULES or not _LIBRARIES.isdisjoint(packages)
+
+
+def is_installed(error_class: type) -> bool:
+    path = getattr(sys.modules.get(error_class.__module__), "__file__", None)
+    return bool(INSTALLED_PACKAGE.match(path or ""))
 
 
 def is_lost_reply(error: BaseException) -> bool:
@@ -169,6 +176,6 @@ def http_status(error: BaseException) -> int:
 
 def _rule_for(error: BaseException) -> _Rule:
     for path, rule in _RULES.items():
-        if is_any_of(error, path) and (rule.has_subclasses or path.endswith(f".{type(error).__name__}")):
+        if is_any_of(error, path) and (rule.covers_subclasses or path.endswith(f".{type(error).__name__}")):
             return rule
     return _REFUSED

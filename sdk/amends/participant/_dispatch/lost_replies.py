@@ -7,8 +7,6 @@ because nothing was sent.
 
 from __future__ import annotations
 
-import re
-import sys
 from collections.abc import Collection, Iterable
 from http import HTTPStatus
 from typing import Any
@@ -20,8 +18,6 @@ from amends._shared.tracing import exception_message
 from amends.participant._dispatch import library_errors
 from amends.participant._dispatch.exception_chains import exception_chain, held_exceptions
 from amends.participant.errors import OutcomeUnknownError
-
-INSTALLED_PACKAGE = re.compile(r".*(site|dist)-packages[/\\][^/\\]+")
 
 _SOCKET_ERRORS = (*LOST_REPLY_ERRORS, BrokenPipeError, ConnectionAbortedError)
 _GATEWAY_STATUSES = (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
@@ -81,7 +77,7 @@ def unclear_cause(error: BaseException) -> str | None:
 
 def unknown_library_error(error: BaseException, rejects: Collection[type], step_module: str) -> str | None:
     """Name an exception of a library that is not in the table, unless `rejects` names exactly that class."""
-    own_modules = (step_module, *(named.__module__ for named in rejects if not _is_installed(named)))
+    own_modules = (step_module, *(named.__module__ for named in rejects if not library_errors.is_installed(named)))
     own_packages = {"__main__", *map(library_errors.package_of, own_modules)}
 
     for link in held_exceptions(error):
@@ -105,11 +101,6 @@ def _is_transport_error(error: Any) -> bool:
 
 def _grpc_code(error: Any) -> str | None:
     return error.code().name if is_any_of(error, "grpc.Call", "grpc.aio.AioRpcError") else None
-
-
-def _is_installed(error_class: type) -> bool:
-    path = getattr(sys.modules.get(error_class.__module__), "__file__", None)
-    return bool(INSTALLED_PACKAGE.match(path or ""))
 
 
 def _class_name(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""Builds the message for an exception in `rejects=`. Viewers read it unmasked, and it is exported in spans.
+"""Builds the message of a step's rejection. Viewers read it unmasked, and it is exported in spans.
 
 Libraries truncate and reformat the values that they quote, so a search for secrets is not enough. Some rules hold for
 any library: they drop the `repr` of a cause, the credentials and query of a URL, and headers that authenticate. Others
@@ -22,6 +22,7 @@ from amends._shared.payloads.rules import holds_marked
 from amends._shared.tracing import exception_message
 from amends.errors import WrongMessageError
 from amends.participant._dispatch.exception_chains import held_exceptions
+from amends.participant._dispatch.library_errors import is_installed
 
 _REDACTED = "[REDACTED]"
 _MIN_SECRET_LENGTH = 3  # A shorter value would match parts of ordinary words.
@@ -32,9 +33,11 @@ _CREDENTIALS = (
     (re.compile(r"(?<=://)[^\s/]+@"), ""),
     # These are printed headers, as in `{'Authorization': 'Bearer 123'}`.
     (
-        re.compile(r"""(?i)((?:authorization|cookie|-key|-secret|-token)\\?['"][:,] ?b?\\?['"])[^'"]+"""),
+        re.compile(r"""(?i)((?:authorization|cookie|api_?key|-key|-secret|-token)\\?['"][:,] ?b?\\?['"])[^'"]+"""),
         rf"\1{_REDACTED}",
     ),
+    # requests and httpx quote an invalid header without its name. No word, as in "Bearer authentication", is this long.
+    (re.compile(r"\b(Bearer|Basic) [\w.~+/=-]{20,}"), rf"\1 {_REDACTED}"),
 )
 
 
@@ -52,17 +55,33 @@ def rejection_message(error: BaseException, request_type: type, request: object)
             text = text.replace(quoted, _without_values(link, quoted))
 
     # A marked value may itself be a URL, which would no longer be found without its query.
-    text = _masked(text, secrets, str)
-    for pattern, replacement in _CREDENTIALS:
-        text = pattern.sub(replacement, text)
+    text = _without_credentials(_masked(text, secrets, str))
 
     # Decoding comes last, because it can put a space into a query.
     return _masked(text, secrets, unquote, unquote_plus) or type(error).__name__
 
 
+def refusal_message(refusal: BaseException, text: str) -> str:
+    """Return the text of a handler's own refusal, without credentials if it quotes an installed library's exception.
+
+    Any other text stays as it is, because the application may send a link with a query to the saga's starter.
+    """
+    causes = [cause for cause in held_exceptions(refusal)[1:] if is_installed(type(cause))]
+    shortened = _without_reprs(text, causes)
+    is_quoted = shortened != text or any(quoted and quoted in text for quoted in map(exception_message, causes))
+    return _without_credentials(shortened) if is_quoted else text
+
+
+def _without_credentials(text: str) -> str:
+    for pattern, replacement in _CREDENTIALS:
+        text = pattern.sub(replacement, text)
+    return text
+
+
 def _without_reprs(text: str, causes: Sequence[BaseException]) -> str:
     """Replace the `repr` of each cause, which may print a whole request, by its class and message."""
     summaries: dict[str, str] = {}
+    names = {type(cause).__name__ for cause in causes}
     for cause in causes:
         message = exception_message(cause)
         with suppress(Exception):  # A `repr` that fails cannot be in the text.
@@ -71,15 +90,17 @@ def _without_reprs(text: str, causes: Sequence[BaseException]) -> str:
                 summaries[message] = plain
                 message = plain
             if repr(cause) != message:
-                summaries[repr(cause)] = f"{type(cause).__name__}: {message}"
+                summaries[repr(cause)] = f"{type(cause).__name__}: {message}".removesuffix(": ")
+                if message.startswith(f"{type(cause).__name__}("):  # Elasticsearch's plain message looks like a repr.
+                    names.discard(type(cause).__name__)
 
     # The longest goes first, because one may contain another.
     for printed in sorted(summaries, key=len, reverse=True):
         text = text.replace(printed, summaries[printed])
 
-    # The application has truncated or escaped any `repr` that is left, so its end cannot be found.
-    for name in {type(cause).__name__ for cause in causes}:
-        text = re.sub(rf"(?s)(?<=\b{re.escape(name)})\(.*", "", text)
+    # The application has truncated or escaped any `repr` that is left, so its end cannot be found. "Error(s)" is none.
+    for name in names:
+        text = re.sub(rf"(?s)(?<=\b{re.escape(name)})\((?!\w*\)).*", "", text)
     return text
 
 

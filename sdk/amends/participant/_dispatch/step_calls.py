@@ -63,6 +63,7 @@ from amends.participant._dispatch.handler_contexts import BufferedContext
 from amends.participant._dispatch.late_results import LateResults
 from amends.participant._dispatch.limiter import Limiter, LimitReachedError
 from amends.participant._dispatch.long_steps import LongSteps
+from amends.participant._dispatch.rejection_messages import refusal_message
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
@@ -310,7 +311,8 @@ class StepCalls:
         except LimitReachedError as reached:  # from the launch of a saga function
             return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
         except WiringFault as fault:
-            log.warning("the handler of %s reported a wiring fault: %s%s", call.method.name, fault, _log_suffix(step))
+            suffix = _log_suffix(step)
+            log.warning("the handler of %s reported a wiring fault: %s%s", call.method.name, fault.message, suffix)
             return wire.status(fault.code, fault.message)
         except grpc.aio.AbortError:
             return _context_status(call.executor.context)
@@ -398,6 +400,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         returned = await _run_handler(call, step)
     except BaseException as raised:  # noqa: BLE001 - everything is raised again, below
         error = refusal_in(raised)
+        if isinstance(error, Rejected | TryLater | WiringFault):
+            error.message = refusal_message(error, error.message)
 
     # The review comes before the guard, which must not record a refusal that the handler's writes contradict.
     if step is not None and (step.state.writes is not None or step.state.reports is not None):
