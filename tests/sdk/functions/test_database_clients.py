@@ -218,6 +218,15 @@ def test_connection_that_ends_after_the_write_is_unknown(write, ending):
     assert outcome_of(error) == "unknown"
 
 
+@pytest.mark.parametrize("write", [with_redis, with_smtplib, with_pymysql])
+def test_connection_that_closes_in_the_handshake_is_unknown(write):
+    """These libraries raise the same exception as after a write."""
+    with serving(b"", close, read=lambda *_: None) as server:
+        error = error_of(write, server.address)
+
+    assert outcome_of(error) == "unknown"
+
+
 @each_client
 def test_refused_connection_is_a_rejection(write):
     assert outcome_of(error_of(write, CLOSED_ADDRESS)) == "rejected"
