@@ -65,7 +65,7 @@ _NOT_RUNNING = frozenset({IntentState.QUEUED, IntentState.DROPPED})
 """The states of an early signal, and of a wait that its function has cancelled."""
 
 _KEEP_PROGRESS = frozenset({PENDING, IntentState.WAITING, IntentState.PARKED})
-"""The states in which a long step keeps its checkpoint. An operator's retry resumes from it too."""
+"""The states in which a call keeps its `progress`. An operator's retry resumes from a checkpoint too."""
 
 _ATTEMPTS_KEPT = FIRST_ATTEMPTS_KEPT + LAST_ATTEMPTS_KEPT
 

@@ -58,6 +58,7 @@ Res_co = TypeVar("Res_co", covariant=True)
 Payload = TypeVar("Payload", bound=_Dataclass | _Model | Message | Mapping[str, object])
 Undo = TypeVar("Undo", bound=Callable[..., Awaitable[None] | None])
 Async: TypeAlias = Coroutine[Any, Any, Res]
+StatusValue: TypeAlias = str | _Dataclass | _Model | Message
 
 
 class _Function(Protocol[P, Req_contra, Res_co]):
