@@ -37,6 +37,13 @@ class Relay(BaseRelay):
 
     It behaves like `amends.outbox.Relay`, and shares that relay's lease. It connects with Django's settings.
 
+    A relay runs only inside its block. To keep one open for the life of a web worker, put this at the end of `wsgi.py`,
+    and pass the client that your views use. Run gunicorn without `--preload`.
+
+        stack = contextlib.ExitStack()
+        stack.enter_context(amends.django.Relay(client=client))
+        atexit.register(stack.close)
+
     Args:
         publisher: The destination of other events, if SQLAlchemy code writes them to the same outbox.
         options: Timeouts and limits.

@@ -5,6 +5,7 @@ import io
 import json
 import subprocess
 import sys
+import textwrap
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass
@@ -275,6 +276,47 @@ async def test_relay_command_delivers_until_sigterm(tmp_path):
             assert await asyncio.to_thread(process.wait, 30) == 0
 
         assert await in_thread(waiting) == []
+
+
+WEB_WORKER = """
+import atexit, contextlib
+import django
+from django.conf import settings
+import amends.django
+
+settings.configure(INSTALLED_APPS=["amends.django"], DATABASES={databases!r})
+django.setup()
+client = amends.SyncSagaClient({address!r})
+{recipe}
+client.handle("note", "order-7").wait()
+"""
+
+
+@pytest.mark.slow
+async def test_documented_relay_of_a_web_worker_delivers_and_releases_its_lease_at_exit(tmp_path):
+    seen.clear()
+    url = f"sqlite:///{tmp_path / 'db'}"
+    ledger = f"sqlite:///{tmp_path / 'ledger'}"
+    (recipe,) = [paragraph for paragraph in amends.django.Relay.__doc__.split("\n\n") if "atexit" in paragraph]
+    program = WEB_WORKER.format(
+        databases={"default": database_settings(url)},
+        address=amends.embedded_address(ledger),
+        recipe=textwrap.dedent(recipe),
+    )
+
+    def lease_expiry():
+        with connections[alias].cursor() as cursor:
+            return cursor.execute("SELECT expire_s FROM amends_outbox_relay").fetchall()
+
+    async with django_database(url) as alias, amends.embedded(ledger, services=[notes]):
+        await manage("migrate", database=alias)
+        await in_thread(transaction.atomic(alias)(lambda: start_saga(note, Order("a"), saga_id="order-7")))
+
+        with spawn([sys.executable, "-c", program], cwd=tmp_path) as process:
+            assert await asyncio.to_thread(process.wait, 60) == 0
+
+        assert seen == ["a"]
+        assert await in_thread(lease_expiry) == [(0,)]
 
 
 @pytest.mark.slow
