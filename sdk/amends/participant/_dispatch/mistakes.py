@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from types import NoneType
 from typing import Any, get_args
 
@@ -54,24 +53,17 @@ def checked_field_numbers() -> tuple[int, ...]:
     return tuple(map(int, header.split(","))) if header else ()
 
 
-@dataclass
-class DroppedFields:
-    """Warns once if a function gets a value that it does not declare. Only a hash of that value's name arrives."""
+def check_dropped_fields(function_name: str, request: Message) -> None:
+    """Warn if a function gets a value that it does not declare. Only a hash of that value's name arrives."""
+    if not _has_unknown_bytes(request):
+        return
 
-    function_name: str
-    has_warned: bool = False
-
-    def check(self, request: Message) -> None:
-        if self.has_warned or not _has_unknown_bytes(request):
+    allowed = checked_field_numbers()
+    for _, message in python_messages(request):
+        if has_undeclared_field(message, None, allowed) and not declares_removed_fields(message):
+            declared = f"{message.DESCRIPTOR.name}({', '.join(message.DESCRIPTOR.fields_by_name)})"
+            emit(UNDECLARED_ARGUMENT(function_name, declared=declared))
             return
-
-        allowed = checked_field_numbers()
-        for _, message in python_messages(request):
-            if has_undeclared_field(message, None, allowed) and not declares_removed_fields(message):
-                self.has_warned = True
-                declared = f"{message.DESCRIPTOR.name}({', '.join(message.DESCRIPTOR.fields_by_name)})"
-                emit(UNDECLARED_ARGUMENT(self.function_name, declared=declared))
-                return
 
 
 def _has_unknown_bytes(request: Message) -> bool:
