@@ -39,7 +39,10 @@ def warn_at_start(log: Any, event: str, warning: WarningText, field: str = "repa
 
 def log_step_warning(warning: WarningText) -> None:
     """Log a warning about the declaration of a step once, unless it is accepted."""
-    emit(warning, log=lambda text: get_logger("amends.api").warning("check the declaration of a step", problem=text))
+    log = get_logger(warning.kind.logger)
+    emit(
+        warning, log=lambda text: log.warning("check the declaration of a step", problem=text, subject=warning.subject)
+    )
 
 
 class _Logger:

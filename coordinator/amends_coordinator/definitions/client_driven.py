@@ -130,15 +130,16 @@ class RequestedSteps:
         """
         resolved = pb.SagaDefinition.FromString(template.content)
         steps = (*resolved.steps, *resolved.on_compensated)
+        is_effect = self._role is StepRole.EFFECT  # The action of an effect is only a placeholder.
+
         for step, written, numbered_name in zip(steps, self._steps, self._names, strict=True):
             name = re.sub(r"_\d+$", "", numbered_name)
             planned = compiled.plan.by_name[StepName(step.name)]
+            method = step.compensation.method if is_effect else planned.action.method
             found = step_warnings(step, written, planned, compiled.schema, timeout_us=timeout_us, is_declared=False)
             for field, warning in found:
-                if self._role is not StepRole.EFFECT:
-                    yield warning.within(name, f"{planned.action.method}: ")
-                elif field.startswith("compensation."):  # The action of an effect is only a placeholder.
-                    yield warning.within(name, f"{step.compensation.method}: ")
+                if not is_effect or field.startswith("compensation."):
+                    yield warning.within(name, method=method, prefix=f"{method}: ")
 
     def instantiate(self, template: CompiledDefinition) -> tuple[AddedStep, ...]:
         """Return the steps with their literals, or raise `PayloadError`."""

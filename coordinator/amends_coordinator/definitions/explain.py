@@ -452,7 +452,8 @@ def _warnings(
             as_written = written_steps.get(step.name, step)
             for field, warning in step_warnings(step, as_written, planned, schema, timeout_us=plan.timeout_us):
                 if not (field == "action.method" and step.name in polled):
-                    yield DefinitionWarning(f"{path}[{index}].{field}", warning.within(f"{plan.name}.{step.name}"))
+                    placed = warning.within(f"{plan.name}.{step.name}", method=step.action.method)
+                    yield DefinitionWarning(f"{path}[{index}].{field}", placed)
 
 
 def _long_sleeps(resolved: pb.SagaDefinition) -> Iterator[str]:

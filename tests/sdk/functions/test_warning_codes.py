@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from amends import Committed, RunningSaga
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.steps import HTTP_202
 from amends.testing import FaultMatrix
 from amends.testing._matrix.report import warning_lines
 from tests.sdk.functions.shop import MINUTE, SECOND, Item, first_of
@@ -44,6 +46,35 @@ async def test_accepting_one_step_leaves_the_others(shop, accept_warnings, accep
     assert isinstance(result, Committed)
     assert sorted({warning.subject for warning in shop.rehearsal.warnings}) == subjects
     assert all(warning.code == "withdrawn-call" for warning in shop.rehearsal.warnings)
+
+
+@pytest.mark.parametrize(("name", "count"), [("pay", 0), ("charge", 0), ("ship", 1)])
+@on_virtual_time
+async def test_warning_in_a_handler_is_accepted_at_its_step_or_function(shop, accept_warnings, name, count):
+    @shop.service.step
+    async def charge(item: Item) -> None:
+        emit(HTTP_202("POST /payments"))
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.pivot("pay", charge(item))
+
+    accept_warnings(f"http-202:{name}")
+
+    await shop.run(flow)
+
+    assert len(shop.rehearsal.notices) == count
+
+
+@on_virtual_time
+async def test_rehearsal_repeats_the_suggestion_for_a_misspelt_code(shop, accept_warnings):
+    """The module that accepts it is imported while pytest collects the tests, and pytest hides that log."""
+    accept_warnings("withdrawn-calls")
+
+    await shop.run(withdrawing(shop))
+
+    (notice,) = shop.rehearsal.notices
+    assert "Did you mean 'withdrawn-call'?" in notice
 
 
 def test_matrix_keeps_notices_apart_from_mistakes(shop, accept_warnings):

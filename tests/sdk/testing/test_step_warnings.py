@@ -93,9 +93,10 @@ def test_function_gets_the_warning_of_a_declared_saga(expected):
 
 @pytest.mark.provokes("short-idempotency-window")
 @pytest.mark.parametrize(
-    ("name", "is_accepted"), [("pay", True), ("function", True), ("function.pay", True), ("ship", False)]
+    ("name", "is_accepted"),
+    [("pay", True), ("function", True), ("function.pay", True), ("create_charge", True), ("ship", False)],
 )
-def test_warning_of_a_function_is_accepted_at_its_step_or_saga(accept_warnings, name, is_accepted):
+def test_warning_of_a_function_is_accepted_at_its_step_method_or_saga(accept_warnings, name, is_accepted):
     async def body(saga):
         action, options = STEPS["until the saga's timeout"]()
         await saga.call("pay", CreateCharge(request_id="first"), read_only=True)
@@ -104,6 +105,17 @@ def test_warning_of_a_function_is_accepted_at_its_step_or_saga(accept_warnings, 
     accept_warnings(f"short-idempotency-window:{name}")
 
     assert [warning.subject for warning in rehearsed_warnings(body)] == ([] if is_accepted else ["function.pay.action"])
+
+
+@pytest.mark.parametrize(("name", "count"), [("pay", 0), ("CreateCharge", 0), ("GetCharge", 1)])
+def test_warning_of_a_declared_saga_is_accepted_at_its_step_or_method(accept_warnings, name, count):
+    saga = Saga("declared", input=Empty)
+    saga.pivot("pay", CreateCharge())
+    accept_warnings(f"pivot-without-lookup:{name}")
+
+    checked = checked_definition(saga.definition(), "test").without_accepted(())
+
+    assert len(checked.warnings) == count
 
 
 def test_intended_inheritance_gets_no_warning():
@@ -173,6 +185,7 @@ def test_coordinator_logs_a_warning_once(tmp_path, caplog):
         client.run(function())
 
     assert caplog.text.count("CreateCharge has neither a barrier nor a lookup") == 1
+    assert "subject='function.create_charge'" in caplog.text
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from difflib import get_close_matches
@@ -96,22 +96,32 @@ def accept_warnings(*codes: str) -> None:
         accept_warnings("http-202", "withdrawn-call:remind")
 
     Args:
-        codes: Each is a code, or a code, a colon and the name of one step or saga. An unknown code is logged with a
-            suggestion, and otherwise ignored.
+        codes: Each is a code, or a code, a colon and the name of one step, method or saga. An unknown code is logged
+            with a suggestion, and otherwise ignored.
     """
-    _accepted.update(_parsed(",".join(codes)))
-    _warn_of_unknown_codes(",".join(codes))
+    accepted = _parsed(",".join(codes))
+    _accepted.update(accepted)
+    _warn_of_unknown_codes(accepted)
 
 
 def is_accepted(warning: WarningText) -> bool:
-    """Whether a team has accepted this code everywhere, at a part of the warning's subject, or at the running step."""
-    from_environment = variable(ACCEPT_VARIABLE)
+    """Whether a team has accepted this code everywhere, or at a name of the place that the warning is about."""
+    accepted = [*_accepted, *_parsed(variable(ACCEPT_VARIABLE))]
     if warning.kind is not UNKNOWN_WARNING_CODE:
-        _warn_of_unknown_codes(from_environment)
+        # pytest hides what a module logs on import, so a rehearsal repeats the suggestion beside the warning.
+        _warn_of_unknown_codes(accepted)
 
-    names = [name for code, name in (*_accepted, *_parsed(from_environment)) if code == warning.code]
-    places = (warning.subject, getattr(step_variable.get(None), "step", ""))
-    return any(not name or _dotted(name) in _dotted(place) for name in names for place in places)
+    names = [name for code, name in accepted if code == warning.code]
+    return any(not name or _dotted(name) in _dotted(place) for name in names for place in _places(warning))
+
+
+def _places(warning: WarningText) -> Iterator[str]:
+    """Yield each name by which a user may know the place. `saga.pivot("pay", charge(order))` has two."""
+    yield warning.subject
+    yield warning.method
+    if step := step_variable.get(None):
+        yield step.step
+        yield step.state.served.method if step.state.served else ""
 
 
 def _parsed(codes: str) -> list[tuple[str, str]]:
@@ -119,8 +129,8 @@ def _parsed(codes: str) -> list[tuple[str, str]]:
     return [(code.strip(), name.strip()) for code, _, name in parts]
 
 
-def _warn_of_unknown_codes(codes: str) -> None:
-    for code, _ in _parsed(codes):
+def _warn_of_unknown_codes(accepted: Iterable[tuple[str, str]]) -> None:
+    for code, _ in accepted:
         if code not in KINDS:
             closest = get_close_matches(code, KINDS, n=1)
             advice = f"Did you mean {closest[0]!r}?" if closest else "See docs/reference/warnings.md"

@@ -39,6 +39,7 @@ class WarningKind:
         warning = WarningText(f"{self.text.format(subject=subject, **details)} [{self.code}]")
         warning.kind = self
         warning.subject = subject
+        warning.method = ""
         return warning
 
 
@@ -47,12 +48,14 @@ class WarningText(str):
 
     Attributes:
         subject: What the warning is about, such as `buy.charge` for the step `charge` of the saga `buy`.
+        method: The gRPC method of that step, if the warning is about the step's declaration.
     """
 
-    __slots__ = ("kind", "subject")
+    __slots__ = ("kind", "method", "subject")
 
     kind: WarningKind
     subject: str
+    method: str
 
     @property
     def code(self) -> str:
@@ -64,9 +67,10 @@ class WarningText(str):
         """Whether it counts in `Rehearsal.warnings` and for `amends check --strict`. Otherwise it is a notice."""
         return self.kind.level is Level.MISTAKE
 
-    def within(self, owner: str, prefix: str = "") -> WarningText:
+    def within(self, owner: str, *, method: str = "", prefix: str = "") -> WarningText:
         """Return a copy whose subject starts with `owner`, such as a field's step, and whose text with `prefix`."""
         warning = WarningText(prefix + self)
         warning.kind = self.kind
         warning.subject = f"{owner}.{self.subject}" if self.subject else owner
+        warning.method = method or self.method
         return warning
