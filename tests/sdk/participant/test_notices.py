@@ -11,12 +11,14 @@ pytestmark = pytest.mark.unit
 
 @pytest.mark.provokes("rejection-metadata-dropped")
 def test_rejection_keeps_the_metadata_that_fits(caplog):
-    rejection = Rejected("sold out", metadata={"seat": "B2", "plan": "x" * wire.METADATA_LIMIT_BYTES})
+    metadata = {"seat": "B2", "plan": "x" * wire.METADATA_LIMIT_BYTES}
+    rejection = Rejected("sold out", reason="SOLD_OUT", metadata=metadata)
 
     refusal = wire.rejected(rejection, participant="theatre")
 
     assert dict(wire.error_info(refusal.trailers).metadata) == {"seat": "B2"}
     assert "dropped entries of a rejection's metadata" in caplog.text
+    assert "Its reason is 'SOLD_OUT'" in caplog.text
 
 
 @pytest.mark.provokes("trailers-dropped")

@@ -21,8 +21,9 @@ DROPPED_SIGNAL = WarningKind(
     "amends.client",
     "a saga already has an equal signal {signal!r}, and dropped this one as a repeat."
     " If that signal can happen more than once, pass event_id= every time, including the first",
-    "Without an id, a second event looks the same as a redelivery, or as the client's own retry after a lost response."
-    " The client logs each such signal, if it was given a `Signal` or no value.",
+    "A saga dropped a signal without an id, because it already has an equal one. A second event looks the same as a"
+    " redelivery, or as the client's own retry after a lost response. The client logs each such signal, if it was"
+    " given a `Signal` or no value.",
 )
 UNSERVED_CALL = WarningKind(
     "unserved-call",

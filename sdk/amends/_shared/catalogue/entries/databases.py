@@ -9,8 +9,8 @@ WAIT_IN_TRANSACTION = WarningKind(
     "a caller waits for a saga inside a transaction on the PostgreSQL database {subject!r}. The steps cannot see its"
     " writes, and a step that needs one of its locks is retried until the saga times out. Wait after the block, or use"
     " amends.django.start_saga. Under ATOMIC_REQUESTS add @transaction.non_atomic_requests",
-    "Django's `ATOMIC_REQUESTS` puts every view in a transaction, which commits only after the wait. The log has the"
-    " caller's stack.",
+    "A caller waits for a saga inside a PostgreSQL transaction, which commits only after the wait. Django's"
+    " `ATOMIC_REQUESTS` puts every view in one. The log has the caller's stack.",
 )
 TEST_ONLY_TRANSACTION = WarningKind(
     "test-only-transaction",
@@ -27,8 +27,8 @@ WRITE_OUTSIDE_BARRIER = WarningKind(
     "amends.barrier",
     "{subject} wrote through another connection than the barrier's. That write can repeat in a retry, or remain after"
     " a rollback. Use the step's session, and give the work of another database its own step",
-    "Only the writes in the barrier's transaction happen once. A session's own `get_bind()` must send UPDATE"
-    " statements where it sends a flush.",
+    "A step wrote through another connection, and only the writes in the barrier's transaction happen once. A"
+    " session's own `get_bind()` must send UPDATE statements where it sends a flush.",
 )
 OUTER_TRANSACTION = WarningKind(
     "outer-transaction",
@@ -36,8 +36,8 @@ OUTER_TRANSACTION = WarningKind(
     "amends.barrier",
     "the barrier's session is inside an outer transaction, so a step is reported as done before it is durable. Bind"
     ' the session to an engine. In a test, pass join_transaction_mode="create_savepoint", so that a step can roll back',
-    "Test suites often bind a session to a connection whose transaction they roll back. Accept the code there, and"
-    " never in production.",
+    "The barrier's session is bound to a connection that is already in a transaction. Test suites often do that, and"
+    " roll the transaction back. Accept the code there, and never in production.",
 )
 POOL_EXHAUSTED = WarningKind(
     "pool-exhausted",
@@ -45,8 +45,8 @@ POOL_EXHAUSTED = WarningKind(
     "amends.barrier",
     "refused a call because the database's connection pool is exhausted, or the database is slow to connect. A"
     " request must close its session before it waits for a saga. Otherwise enlarge the pool, or set concurrency=",
-    "Requests that each hold a connection while they wait for a saga can leave none for its steps. The coordinator"
-    " retries the refused call.",
+    "A step got no database connection in time, so the coordinator retries its call. Requests that each hold a"
+    " connection while they wait for a saga can leave none for its steps.",
 )
 UNFORESEEN_BARRIER = WarningKind(
     "unforeseen-barrier",
@@ -74,8 +74,8 @@ PURGE_TOO_EARLY = WarningKind(
     "amends.barrier",
     "purging barrier rows older than {age}, but saga {subject!r} may run for {timeout}. If its steps use this"
     " barrier, their retries and compensations would then need an operator; raise the purge age",
-    "A saga needs the barrier's rows until it has ended. The check sees only the sagas that the purging process has"
-    " imported.",
+    "`purge` got an age that is shorter than a saga's timeout, and a saga needs the barrier's rows until it has"
+    " ended. The check sees only the sagas that the purging process has imported.",
 )
 OUTBOX_AUTOCOMMIT = WarningKind(
     "outbox-autocommit",

@@ -8,15 +8,15 @@ ATTEMPTS_EXCEED_BUDGET = WarningKind(
     "amends.definition",
     "{subject} has maximum_attempts={count}, but that many attempts may not fit in the default total_timeout of"
     " {total_s:g} s, which guarantees only {minimum}; set a longer total_timeout",
-    "A call stops retrying when its attempts or its `total_timeout` are used up, whichever comes first.",
+    "`maximum_attempts` may not fit in the default `total_timeout`. A call stops retrying when either is used up.",
 )
 TIMEOUT_OVER_AN_HOUR = WarningKind(
     "timeout-over-an-hour",
     Level.NOTICE,
     "amends.definition",
     "step {subject}: a saga cannot use its timeout of {timeout}. {advice}",
-    "This is no error, because each call may override the timeout. A saga that calls the step without doing so is"
-    " refused.",
+    "A step without `heartbeat=` has a timeout of over an hour. A saga that calls it is refused, unless the call"
+    " overrides that timeout.",
 )
 SESSION_ANNOTATION = WarningKind(
     "session-annotation",
@@ -42,7 +42,8 @@ FROZEN_DEFAULT = WarningKind(
     "{where}: {owner}.{name} is not bound, so every saga gets the value that its default_factory returned when the"
     " saga was defined. Bind it to a reference, such as an input field. For a fixed value, write"
     " step.bind({owner})({name}=...) or nested({owner})({name}=...)",
-    "A declared saga builds each request once, and stores it in its definition.",
+    "A request leaves out a field that has a `default_factory`. A declared saga builds each request once and stores"
+    " it in its definition, so every saga gets the same value.",
 )
 SUBCLASS_FIELDS_DROPPED = WarningKind(
     "subclass-fields-dropped",
@@ -50,7 +51,7 @@ SUBCLASS_FIELDS_DROPPED = WarningKind(
     "amends.definition",
     "{subclass} is sent as {declared}, without its fields {fields}. To keep them, declare the subclass, or a union of"
     " both classes in a field",
-    "A [payload](payloads.md) has only the fields of its declared class.",
+    "An instance of a subclass was sent, but a [payload](payloads.md) has only the fields of its declared class.",
 )
 RELATIONSHIP_NOT_SENT = WarningKind(
     "relationship-not-sent",

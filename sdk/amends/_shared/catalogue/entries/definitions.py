@@ -20,10 +20,10 @@ PIVOT_WITHOUT_LOOKUP = WarningKind(
     Level.MISTAKE,
     "amends.api",
     "{method} has neither a barrier nor a lookup, so an operator must resolve an unknown outcome; give it one of them",
-    "If the pivot calls an API, give it a lookup, which is `@step.lookup` in Python. If it changes your database, serve"
-    " it with the barrier: `@service.transaction`, or `GUARANTEE_BARRIER` in a proto. In a saga function or a"
-    " client-driven saga, a pivot written in Python gets this warning only if it declares a guarantee or an idempotency"
-    " window.",
+    "The coordinator cannot find out whether this pivot has happened. If it calls an API, give it a lookup, which is"
+    " `@step.lookup` in Python. If it changes your database, serve it with the barrier: `@service.transaction`, or"
+    " `GUARANTEE_BARRIER` in a proto. In a saga function or a client-driven saga, a pivot written in Python gets this"
+    " warning only if it declares a guarantee or an idempotency window.",
 )
 COMPENSATION_NEEDS_RESPONSE = WarningKind(
     "compensation-needs-response",
@@ -31,7 +31,8 @@ COMPENSATION_NEEDS_RESPONSE = WarningKind(
     "amends.api",
     "if {method} does not respond, an operator must resolve it: the compensation needs its response;"
     " bind a request field or saga.action_key instead, set by_key, or use the barrier",
-    "After a lost reply, nothing tells the compensation what to undo, so the saga opens a dead letter.",
+    "The compensation reads the action's response. After a lost reply, nothing tells it what to undo, so the saga"
+    " opens a dead letter.",
 )
 SHORT_IDEMPOTENCY_WINDOW = WarningKind(
     "short-idempotency-window",
@@ -56,8 +57,8 @@ INHERITED_REQUEST_ID = WarningKind(
     "amends.api",
     "the compensation {undo} leaves out {subject}, so it inherits the action's value, and a service that deduplicates"
     " across methods will skip it; pass its own {subject}, or pass the action's if it must identify the action",
-    "amends recognises a request id by its name, such as `request_id` or `client_token`. A compensation that has no"
-    " other field gets no warning.",
+    "The compensation inherits the action's request id, which amends recognises by a name such as `request_id` or"
+    " `client_token`. A compensation that has no other field gets no warning.",
 )
 INHERITED_FIELD = WarningKind(
     "inherited-field",
@@ -75,8 +76,9 @@ UNFINISHED_OPERATION = WarningKind(
     "amends.api",
     "{method} returns google.longrunning.Operation, which counts as success even if it is unfinished or holds an error;"
     " call a method that waits for the result{remedy}",
-    "The saga goes on while the operation may still fail. In a saga function or a client-driven saga, amends cannot see"
-    " your polling loop, so it takes an action's `rejected_if=` as the sign that you have one.",
+    "The method returns a `google.longrunning.Operation`, and the saga goes on while that may still fail. In a saga"
+    " function or a client-driven saga, amends cannot see your polling loop, so it takes an action's `rejected_if=` as"
+    " the sign that you have one.",
 )
 UNCHECKED_OPERATION = WarningKind(
     "unchecked-operation",
@@ -110,8 +112,9 @@ LONG_LOCK = WarningKind(
     "",
     "the saga holds its locks through the sleep {sleep}, which may last over a day;"
     " move the locks and the steps that need them into a child saga",
-    "Other sagas wait for the lock during the whole sleep. A saga whose `lock_timeout` is zero gets no warning, because"
-    " it turns them away. `amends check --long-lock-ok SAGA` also accepts this warning.",
+    "The saga holds its locks through a sleep that may last over a day, and other sagas wait for them. A saga whose"
+    " `lock_timeout` is zero gets no warning, because it turns them away. `amends check --long-lock-ok SAGA` also"
+    " accepts this warning.",
 )
 ALWAYS_FAILS = WarningKind(
     "always-fails",
@@ -145,8 +148,8 @@ CHANGED_LOCKS = WarningKind(
     "",
     "compared with version {version} of {subject}, this one {change}."
     " A saga ignores the locks that its own version lacks, so sagas of the two versions may overlap",
-    "`amends check --against` compares a saga with the version that it replaces, and with each version that has"
-    " unfinished sagas. If an overlap would do harm, let the older sagas end before you start new ones.",
+    "The saga's locks differ from those of the version that it replaces, or of one with unfinished sagas. `amends"
+    " check --against` finds this. If an overlap would do harm, let the older sagas end before you start new ones.",
 )
 CHANGED_WAIT = WarningKind(
     "changed-wait",

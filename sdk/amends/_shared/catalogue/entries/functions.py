@@ -45,8 +45,8 @@ CANCELLED_EFFECT = WarningKind(
     "amends.participant",
     "the saga function {function} cancelled step {name!r}, which still took effect. If the effect may stay, use"
     " retriable() or call(..., compensation=False)",
-    "Cancelling a task does not stop a call that was already sent. To fall back to another provider, use `try_call()`"
-    " with `retry=` instead of a race.",
+    "The function cancelled a step after its call was sent, so the step still took effect. To fall back to another"
+    " provider, use `try_call()` with `retry=` instead of a race.",
 )
 WITHDRAWN_CALL = WarningKind(
     "withdrawn-call",
@@ -64,9 +64,9 @@ INTERRUPTING_WAIT = WarningKind(
     "amends.participant",
     "the saga function {function} was past its point of no return when the earlier wait {name!r} {detail}. Cancel it"
     " when the pivot returns, or pass past_pivot=True",
-    "An order has 30 minutes to be paid, and the customer pays in the last one. If the timer stays open, it ends"
-    " during a later step, and the function takes the paid order for an expired one. Cancel such a wait when the pivot"
-    " returns. If it should race the later steps, use `sleep()` or `wait_for()` with `past_pivot=True`.",
+    "A wait from before the point of no return ended after it. For example, an order has 30 minutes to be paid, and"
+    " the customer pays in the last one. The timer ends during a later step, and the function takes the paid order for"
+    " an expired one. If a wait should race the later steps, use `sleep()` or `wait_for()` with `past_pivot=True`.",
 )
 OVERTAKEN_WAIT = WarningKind(
     "overtaken-wait",
@@ -82,8 +82,8 @@ SHARED_STEP_NAME = WarningKind(
     "amends.participant",
     "the saga function {function} called compensate({name!r}), which undoes every step of that name, and there are"
     " several. To undo only one, put its steps in saga.savepoint(). To undo them all, pass every=True",
-    "The steps of a loop or a `gather()` share a name. A savepoint around each item lets the function undo that item"
-    " alone.",
+    "`compensate()` got a name that several steps share, as those of a loop or a `gather()` do. A savepoint around"
+    " each item lets the function undo that item alone.",
 )
 SAVEPOINT_NOT_ENTERED = WarningKind(
     "savepoint-not-entered",
@@ -91,7 +91,8 @@ SAVEPOINT_NOT_ENTERED = WarningKind(
     "amends.participant",
     "the saga function {function} compensated a savepoint that it never entered, which does not undo step {name!r}."
     " Put the step inside its `with` or `async with` block",
-    "A savepoint covers only the steps inside its block. Creating it marks nothing.",
+    "The function compensated a savepoint that it had only created. A savepoint covers only the steps inside its"
+    " block.",
 )
 HALF_OF_STEP_LIMIT = WarningKind(
     "half-of-step-limit",
@@ -99,8 +100,9 @@ HALF_OF_STEP_LIMIT = WarningKind(
     "amends.participant",
     "the saga function {function} has used half of a saga's {limit:,} steps at step {name!r}. A saga that reaches the"
     " limit can take no other step, even after a fix. Divide the work among child sagas, or poll inside one step",
-    "Each step, wait and compensation counts towards the [limit](limits.md). A polling loop is the usual cause: [poll"
-    " inside one step](../guides/function-waits.md#poll-inside-one-step) instead.",
+    "The function has used half of a saga's [limit](limits.md), to which each step, wait and compensation counts. A"
+    " polling loop is the usual cause: [poll inside one step](../guides/function-waits.md#poll-inside-one-step)"
+    " instead.",
 )
 DROPPED_QUESTION = WarningKind(
     "dropped-question",
@@ -108,7 +110,8 @@ DROPPED_QUESTION = WarningKind(
     "amends.participant",
     "the saga function {function} received the question {name!r} and never answered it, so its sender waits until the"
     " saga ends. Take it with saga.receive(), and call saga.reply() or saga.refuse() on every path",
-    "The sender gets `NoReplyError` only when the saga ends or begins to roll back.",
+    "The function received a question and never answered it. The sender gets `NoReplyError` only when the saga ends"
+    " or begins to roll back.",
 )
 UNREAD_EVENT_VALUE = WarningKind(
     "unread-event-value",
@@ -133,7 +136,8 @@ FALSE_RESULT_COMPENSATED = WarningKind(
     "amends.participant",
     "the saga function {function} rolled back after step {name!r} returned False. That counts as a success, so its"
     " compensation runs. If the step did nothing, raise Rejected in it",
-    "The `compensation=` of the call cannot see that its step refused, so it may undo work that was never done.",
+    "A step returned `False`, and the function rolled back. The `compensation=` of the call cannot see that result,"
+    " so it may undo work that was never done.",
 )
 ASYNCIO_TIMER = WarningKind(
     "asyncio-timer",
@@ -142,8 +146,8 @@ ASYNCIO_TIMER = WarningKind(
     "the saga function {function} ran an asyncio timer, such as asyncio.timeout(), while it awaited step {name!r}."
     " Such a timer starts again in each run, so it may never fire. Pass timeout= to the step, or race it with"
     " saga.sleep()",
-    "The coordinator knows nothing of asyncio's timers, so they do not survive the end of a run. Most are found only"
-    " on virtual time.",
+    "The function used one of asyncio's timers. The coordinator knows nothing of them, so they do not survive the end"
+    " of a run. Most are found only on virtual time.",
 )
 TASK_OUTLIVES_RUN = WarningKind(
     "task-outlives-run",

@@ -15,7 +15,7 @@ CLIENT_IN_ANOTHER_THREAD = WarningKind(
     Level.MISTAKE,
     "amends.testing",
     "embedded mode would refuse its client in another thread: use a SyncSagaClient there",
-    "A `SagaClient` belongs to the thread of its event loop.",
+    "The rehearsal's client was used in another thread. A `SagaClient` belongs to the thread of its event loop.",
 )
 SKIPPED_SLEEP = WarningKind(
     "skipped-sleep",
@@ -23,7 +23,8 @@ SKIPPED_SLEEP = WarningKind(
     "amends.testing",
     "step {step!r} of saga {saga!r} did not sleep, because its time is before {begin} UTC, where virtual time begins;"
     " give it a later time, such as Rehearsal.now plus a delay",
-    "Virtual time begins in 2100 or later, so a time that comes from the real clock has already passed.",
+    "A sleep ended at once. Virtual time begins in 2100 or later, so a time that comes from the real clock has"
+    " already passed.",
 )
 CHANGED_REQUEST = WarningKind(
     "changed-request",
@@ -39,7 +40,8 @@ UNUSED_KEY_CONFLICTS = WarningKind(
     Level.MISTAKE,
     "amends.testing",
     "key_conflicts= lists {host!r}, but the saga sends it no idempotency key without a fault",
-    "The matrix injects no key conflict at that host. Check its spelling.",
+    "`key_conflicts=` lists a host to which the saga sends no idempotency key, so the matrix injects no conflict"
+    " there. Check its spelling.",
 )
 OPERATOR_WITHOUT_FAULT = WarningKind(
     "operator-without-fault",
@@ -62,8 +64,8 @@ WEBHOOK_ALWAYS_RAISES = WarningKind(
     "amends.testing",
     "the webhook of {subject} raised {error} on every delivery of an event. If no repeat can succeed, acknowledge the"
     " event. If it plays a user's request, let it record the view's refusal instead of raising",
-    "A provider repeats an event until its webhook answers with a success. The matrix gave up, and went on to the"
-    " next event.",
+    "A webhook raised an exception on every delivery of an event. A provider would repeat that event until it gets a"
+    " success. The matrix gave up, and went on to the next event.",
 )
 SECOND_SAGA = WarningKind(
     "second-saga",
@@ -86,5 +88,6 @@ IGNORED_MARK_ARGUMENT = WarningKind(
     Level.NOTICE,
     "",
     "{mark} ignores {arguments}: it takes matrices, and either sample= or every=",
-    "The arguments leave out no case. pytest shows this as a `PytestWarning`.",
+    "The marker `fault_matrix` got arguments that it does not take, so they leave out no case. pytest shows this as a"
+    " `PytestWarning`.",
 )

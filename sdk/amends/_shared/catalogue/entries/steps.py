@@ -8,9 +8,9 @@ FLASK_CONTEXT = WarningKind(
     "amends.participant",
     "the steps are served inside a Flask application context, so they all share one `g` and one `db.session`, and"
     " writes can be lost. Serve them outside it",
-    "Every step inherits the context in which its server started. Start the server in an empty one, as in"
-    " `contextvars.Context().run(asyncio.run, server.serve())`. Then enter `with app.app_context():` in each step that"
-    " needs it.",
+    "The server started inside a Flask application context, which every step inherits. Start it in an empty context,"
+    " as in `contextvars.Context().run(asyncio.run, server.serve())`. Then enter `with app.app_context():` in each"
+    " step that needs it.",
 )
 STEP_NOT_RUN = WarningKind(
     "step-not-run",
@@ -44,7 +44,7 @@ COMPENSATION_RETURNED_FALSE = WarningKind(
     "amends.participant",
     "the compensation {subject} returned False, but its step counts as undone. Raise an exception if the work is not"
     " undone, and otherwise return None",
-    "The coordinator retries a compensation only if it raises.",
+    "A compensation that returns `False` counts as a success. The coordinator retries it only if it raises.",
 )
 AMBIGUOUS_REJECTION = WarningKind(
     "ambiguous-rejection",
@@ -52,8 +52,8 @@ AMBIGUOUS_REJECTION = WarningKind(
     "amends.participant",
     "step {subject} was rejected through rejects= after {cause}, so it is not compensated. If the work may be done,"
     " raise an exception that rejects= does not name. Otherwise raise Rejected",
-    "A rejection says that the step did nothing. This exception had a cause, such as a server error, after which the"
-    " work may have been done.",
+    "`rejects=` matched an exception, such as a server error, after which the work may have been done. A rejection"
+    " says that the step did nothing.",
 )
 UNDECLARED_ARGUMENT = WarningKind(
     "undeclared-argument",
@@ -70,8 +70,8 @@ LATE_SUCCESS = WarningKind(
     "amends.participant",
     "the handler of {subject} succeeded after its deadline, and its step has nothing to undo, so any effect may have"
     " followed a rollback. Raise its timeout=. If a late effect would do harm, give the step a compensation",
-    "A rollback cannot take back the effect of [a step with nothing to"
-    " undo](definitions.md#steps-with-nothing-to-undo).",
+    "A [step with nothing to undo](definitions.md#steps-with-nothing-to-undo) succeeded after its deadline. A"
+    " rollback cannot take back its effect.",
 )
 HANDLER_TIMEOUT = WarningKind(
     "handler-timeout",
@@ -79,7 +79,7 @@ HANDLER_TIMEOUT = WarningKind(
     "amends.participant",
     "the handler of {subject} used up its timeout, which had {left_s:g} s left when the handler started{attempt}. If"
     " it needs longer, set timeout= on its Service or its step in the saga. If it waits for a pool, set concurrency=",
-    "The outcome of an attempt that times out is unknown, so the coordinator retries the call.",
+    "A handler ran until its deadline. The outcome of that attempt is unknown, so the coordinator retries the call.",
 )
 STATUS_IS_NO_REJECTION = WarningKind(
     "status-is-no-rejection",
@@ -96,8 +96,8 @@ CALLS_QUEUED = WarningKind(
     "amends.participant",
     "calls are queued for the {subject}: it runs {active}, and leaves the rest of {pool}={size} to other methods in"
     " case it hangs. If it needs more at once, raise that limit or set concurrency= on the step",
-    "No method may take all the threads or the whole capacity of a participant. This matters if its calls wait for"
-    " each other, or have tight deadlines.",
+    "A method's calls keep queueing, because no method may take all the threads or the whole capacity of a"
+    " participant. This matters if its calls wait for each other, or have tight deadlines.",
 )
 CHECKPOINT_MISMATCH = WarningKind(
     "checkpoint-mismatch",
@@ -113,15 +113,18 @@ UNWATCHED_REPORTS = WarningKind(
     "amends.participant",
     "no coordinator asks for the reports of step {subject}, so a rollback cannot stop it, and a restart may repeat"
     " its work. Let calls of amends.internal.v1alpha1.LongStepService through your proxy and interceptors",
-    "This is expected if the saga began before the step had `heartbeat=`, or if the coordinator's release has no"
-    " heartbeats. A step that blocks the event loop causes it too: make that a `def` step.",
+    "A long step makes reports, and no coordinator asks for them. This is expected if the saga began before the step"
+    " had `heartbeat=`, or if the coordinator's release has no heartbeats. A step that blocks the event loop causes it"
+    " too: make that a `def` step.",
 )
 REJECTION_METADATA_DROPPED = WarningKind(
     "rejection-metadata-dropped",
     Level.NOTICE,
     "amends.participant",
-    "dropped entries of a rejection's metadata to stay within {limit} bytes",
-    "The metadata of `Rejected` travels in gRPC trailers, which proxies limit. Send an id instead of a large value.",
+    "dropped entries of a rejection's metadata to stay within {limit} bytes. Its reason is {subject!r}. Send an id"
+    " instead of a large value",
+    "The metadata of `Rejected` travels in gRPC trailers, which proxies limit, so the SDK drops the entries that do"
+    " not fit. To accept this for one rejection, put its reason after the colon.",
 )
 TRAILERS_DROPPED = WarningKind(
     "trailers-dropped",
