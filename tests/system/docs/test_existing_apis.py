@@ -42,6 +42,7 @@ def test_static_participant_is_retried_and_looked_up_with_one_name(terminal):
     assert "check the declaration" not in jobs["amends dev &"].output
 
 
+@pytest.mark.expects_warning("status-is-no-rejection")  # The mock answers ABORTED for a busy disk.
 def test_recipes_delete_only_their_own_resources_and_get_no_warning(terminal):
     """S4."""
     terminal.copy(GUIDE)
