@@ -227,9 +227,15 @@ def test_connection_that_closes_in_the_handshake_is_unknown(write):
     assert outcome_of(error) == "unknown"
 
 
-@each_client
+@pytest.mark.parametrize("write", [with_smtplib, with_pymysql, with_pymongo])
 def test_refused_connection_is_a_rejection(write):
     assert outcome_of(error_of(write, CLOSED_ADDRESS)) == "rejected"
+
+
+@pytest.mark.parametrize("write", [with_redis, with_async_redis])
+def test_refused_connection_of_redis_is_a_rejection_with_a_notice(write):
+    """Its default retries report only this error if the server has crashed after the write."""
+    assert outcome_of(error_of(write, CLOSED_ADDRESS)) == "unclear-rejection"
 
 
 @pytest.mark.parametrize(

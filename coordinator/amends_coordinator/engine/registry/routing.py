@@ -171,11 +171,10 @@ class VersionRouter:
             return None
 
         types = "; ".join(f"in {name}, {reason}" for name, reason in reasons.items())
-        warning = INCOMPATIBLE_TYPES(request.method, participant=request.participant, types=types)
+        log_step_warning(INCOMPATIBLE_TYPES(request.method, participant=request.participant, types=types))
         if self._disputed_types(request.participant).isdisjoint(reasons):
-            log_step_warning(warning)
             return None
-        message = clean_text(f"the call was not sent: {warning}")
+        message = clean_text(f"the call was not sent, because its types differ from the participant's: {types}")
         return AttemptResult(outcome=Outcome.WIRING_FAULT, message=message, reason="DESCRIPTOR_CONFLICT")
 
     def _drop_stale_results(self) -> None:

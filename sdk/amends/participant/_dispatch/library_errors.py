@@ -99,7 +99,7 @@ _RULES = {
     "pymysql.err.OperationalError": _Rule(lost=r"\(2013,"),  # MySQL's code CR_SERVER_LOST
     "redis.exceptions.ConnectionError": _Rule(
         lost="Connection closed by server|Error while reading",
-        refused="Error .*connecting to|No connection available",
+        refused="No connection available",  # redis retries by default, so a refused connection may follow a write.
         covers_subclasses=False,
     ),
     "redis.exceptions.InvalidResponse": _LOST,
