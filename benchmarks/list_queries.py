@@ -46,6 +46,7 @@ def singles(now: datetime, newest_order: str) -> dict[str, Query]:
         "label_of_none": Query(labels={"env": "test"}),
         "attention": Query(attention_required=True),
         "unproven": Query(unproven=True),
+        "unchecked": Query(unchecked=True),
         "owed": Query(compensations_owed=True),
         "given_up": Query(given_up=True),
         "failure_step": Query(failure_step="step1"),

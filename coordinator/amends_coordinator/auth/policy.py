@@ -241,6 +241,7 @@ _BY_SERVICE = {
         "TerminateSaga": OPERATE,
         "RerunSaga": OPERATE,
         "PurgeSaga": OPERATE,
+        "MarkSagaChecked": OPERATE,
         "PlaceHold": OPERATE,
         "ReleaseHold": OPERATE,
         "ListHolds": VIEW,

@@ -1,6 +1,7 @@
-"""Records why a saga is unproven, and explains it to the person who must check the saga.
+"""Records why a saga is unproven, explains it to the person who must check the saga, and records that check.
 
-No decision reads these records. An older node writes none, and drops those that it finds.
+No outcome depends on these records. A node drops those that its release does not know whenever it writes a decision.
+So a check never outlives an assumption that an older node adds.
 """
 
 from __future__ import annotations
@@ -11,10 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.links import Links
+from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.decision import Decision, Records
+from amends_coordinator.core.model.links import Check, Links
 from amends_coordinator.core.model.states import IntentState
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.commands import MarkChecked
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Intent, Saga
 
@@ -93,14 +97,30 @@ class Explanation(NamedTuple):
 
 
 def with_assumption(saga: Saga, assumption: Assumption, step: str = "") -> Saga:
-    """Mark a saga unproven, and record why."""
-    links = saga.links or Links()
+    """Mark a saga unproven, and record why. An earlier check does not cover this, even if it is the same assumption."""
+    links = replace(saga.links or Links(), check=None)
     record = (assumption.name, step)
     if record not in links.assumptions and len(links.assumptions) >= MAX_ASSUMPTIONS:
         record = (Assumption.UNRECORDED.name, "")
     if record not in links.assumptions:
         links = replace(links, assumptions=(*links.assumptions, record))
     return replace(saga, unproven=True, links=links)
+
+
+def mark_checked(saga: Saga, command: MarkChecked) -> Decision:
+    """Record an operator's check, unless the saga has one.
+
+    The saga keeps its `updated_time`. Otherwise a check would delay its deletion, and an old rollback would look new.
+    """
+    if not guards.may_be_checked(saga):
+        problem = "it has not finished; try again when it has" if saga.unproven else "it is not unproven"
+        raise CommandRefusedError(Refusal.CHECK_REFUSED, f"saga {saga.id} cannot be marked as checked: {problem}")
+    if saga.check is not None:
+        return Decision(saga, Records(), (), changed=False)
+
+    check = Check(actor=command.actor, claimed_actor=command.claimed_actor, reason=command.reason, time=command.at.now)
+    links = replace(saga.links or Links(), check=check)
+    return Decision(replace(saga, links=links), Records(), (), changed=True)
 
 
 def assumption_of_undo(step: StepPlan, action: Intent, *, is_compensated: bool = True) -> Assumption:

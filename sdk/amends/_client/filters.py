@@ -1,6 +1,7 @@
 """The one list of saga filters. The CLI's options and the console's query parameters are built from it.
 
-A new filter needs a row here, and an argument of `SagaClient.list`.
+A row here only puts a value into the request. A coordinator that does not apply the field matches every saga, also for
+`amends saga rerun` and `purge`. CONTRIBUTING.md lists all the steps, under "Add a list filter".
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ SAGA_FILTERS = {
     "label": Filter("labels", Kind.REPEATED, "With this label. Repeatable.", "KEY=VALUE"),
     "attention": Filter("attention_required", Kind.FLAG, "With an open dead letter."),
     "unproven": Filter("unproven", Kind.FLAG, "With an outcome that rests on an assumption."),
+    "unchecked": Filter("unchecked", Kind.FLAG, "Unproven, and not marked as checked."),
     "owed": Filter("compensations_owed", Kind.FLAG, "With compensations left to run."),
     "given_up": Filter("given_up", Kind.FLAG, "Rolled back by a timeout or a failing call, also in a child."),
     "failure_step": Filter("failure_step", Kind.TEXT, "Rolled back by this step or fan-out, or - for none.", "NAME"),
@@ -106,6 +108,8 @@ def _unmet_filter(request: ListSagasRequest, page: ListSagasResponse, saga: Saga
         return "whether they were given up"
     if request.without_waits and not page.without_waits:
         return "whether they only wait"
+    if request.unchecked and not page.unchecked:
+        return "whether they were checked"
     if request.failing_method and not page.failing_method:
         return "a failing method"
     return "" if has_wanted_failure(request, saga) else "their failure"

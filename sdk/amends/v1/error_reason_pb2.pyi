@@ -147,6 +147,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_PURGE_REFUSED: _ErrorReason.ValueType  # 41
     """FAILED_PRECONDITION: The saga cannot be purged yet, and the message says why. Example: it has not ended."""
+    ERROR_REASON_CHECK_REFUSED: _ErrorReason.ValueType  # 42
+    """FAILED_PRECONDITION: The saga cannot be marked as checked, and the message says why. Example: it is not `unproven`."""
     ERROR_REASON_UNAUTHENTICATED: _ErrorReason.ValueType  # 50
     """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 51
@@ -286,6 +288,8 @@ while an ancestor that waits for it has some. The step was not recorded. Example
 """
 ERROR_REASON_PURGE_REFUSED: ErrorReason.ValueType  # 41
 """FAILED_PRECONDITION: The saga cannot be purged yet, and the message says why. Example: it has not ended."""
+ERROR_REASON_CHECK_REFUSED: ErrorReason.ValueType  # 42
+"""FAILED_PRECONDITION: The saga cannot be marked as checked, and the message says why. Example: it is not `unproven`."""
 ERROR_REASON_UNAUTHENTICATED: ErrorReason.ValueType  # 50
 """UNAUTHENTICATED: The token or client certificate is missing, invalid, expired or revoked. Send valid credentials."""
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 51

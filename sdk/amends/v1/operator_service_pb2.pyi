@@ -627,6 +627,62 @@ class PurgeSagaResponse(_message.Message):
 Global___PurgeSagaResponse: _TypeAlias = PurgeSagaResponse  # noqa: Y015
 
 @_typing.final
+class MarkSagaCheckedRequest(_message.Message):
+    """Request of `MarkSagaChecked`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    """The saga's id. Required."""
+    reason: _builtins.str
+    """A note on what was checked and found, at most 512 bytes. The saga and the audit log show it, also after a purge.
+    Required.
+    """
+    claimed_actor: _builtins.str
+    """See `RetryDeadLetterRequest.claimed_actor`."""
+    def __init__(
+        self,
+        *,
+        saga_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "saga_id", b"saga_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MarkSagaCheckedRequest: _TypeAlias = MarkSagaCheckedRequest  # noqa: Y015
+
+@_typing.final
+class MarkSagaCheckedResponse(_message.Message):
+    """Response of `MarkSagaChecked`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAGA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def saga(self) -> _saga_pb2.Saga:
+        """The saga as it is stored, with its `check` and its dead letters."""
+
+    def __init__(
+        self,
+        *,
+        saga: _saga_pb2.Saga | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MarkSagaCheckedResponse: _TypeAlias = MarkSagaCheckedResponse  # noqa: Y015
+
+@_typing.final
 class Hold(_message.Message):
     """A pause of actions, compensations and lookups, identified by its scope and target. A held call spends no retry
     budget, and its intent's `last_error` starts with "on hold". Saga timeouts keep running.

@@ -75,6 +75,11 @@ class OperatorServiceStub(object):
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaRequest.SerializeToString,
                 response_deserializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaResponse.FromString,
                 _registered_method=True)
+        self.MarkSagaChecked = channel.unary_unary(
+                '/amends.v1.OperatorService/MarkSagaChecked',
+                request_serializer=amends_dot_v1_dot_operator__service__pb2.MarkSagaCheckedRequest.SerializeToString,
+                response_deserializer=amends_dot_v1_dot_operator__service__pb2.MarkSagaCheckedResponse.FromString,
+                _registered_method=True)
         self.PlaceHold = channel.unary_unary(
                 '/amends.v1.OperatorService/PlaceHold',
                 request_serializer=amends_dot_v1_dot_operator__service__pb2.PlaceHoldRequest.SerializeToString,
@@ -194,6 +199,15 @@ class OperatorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MarkSagaChecked(self, request, context):
+        """Records in `Saga.check` that an operator has checked an `unproven` saga, whose outcome stays as it is. The saga may
+        be purged. Safe to retry: a saga that is checked already keeps its check, and gets no audit entry. Fails with
+        `CHECK_REFUSED` unless the saga is `unproven`, has ended, and has no work left.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PlaceHold(self, request, context):
         """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
         interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
@@ -289,6 +303,11 @@ def add_OperatorServiceServicer_to_server(servicer, server):
                     servicer.PurgeSaga,
                     request_deserializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaRequest.FromString,
                     response_serializer=amends_dot_v1_dot_operator__service__pb2.PurgeSagaResponse.SerializeToString,
+            ),
+            'MarkSagaChecked': grpc.unary_unary_rpc_method_handler(
+                    servicer.MarkSagaChecked,
+                    request_deserializer=amends_dot_v1_dot_operator__service__pb2.MarkSagaCheckedRequest.FromString,
+                    response_serializer=amends_dot_v1_dot_operator__service__pb2.MarkSagaCheckedResponse.SerializeToString,
             ),
             'PlaceHold': grpc.unary_unary_rpc_method_handler(
                     servicer.PlaceHold,
@@ -526,6 +545,33 @@ class OperatorService(object):
             '/amends.v1.OperatorService/PurgeSaga',
             amends_dot_v1_dot_operator__service__pb2.PurgeSagaRequest.SerializeToString,
             amends_dot_v1_dot_operator__service__pb2.PurgeSagaResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MarkSagaChecked(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/amends.v1.OperatorService/MarkSagaChecked',
+            amends_dot_v1_dot_operator__service__pb2.MarkSagaCheckedRequest.SerializeToString,
+            amends_dot_v1_dot_operator__service__pb2.MarkSagaCheckedResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -61,6 +61,11 @@ class OperatorServiceStub:
     and its rerun hold copies, and need requests of their own. Safe to retry. Fails with `PURGE_REFUSED`, whose message
     gives the reason.
     """
+    MarkSagaChecked: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.MarkSagaCheckedRequest, _operator_service_pb2.MarkSagaCheckedResponse]
+    """Records in `Saga.check` that an operator has checked an `unproven` saga, whose outcome stays as it is. The saga may
+    be purged. Safe to retry: a saga that is checked already keeps its check, and gets no audit entry. Fails with
+    `CHECK_REFUSED` unless the saga is `unproven`, has ended, and has no work left.
+    """
     PlaceHold: _aio.UnaryUnaryMultiCallable[_operator_service_pb2.PlaceHoldRequest, _operator_service_pb2.PlaceHoldResponse]
     """Pauses calls to a participant, calls of a definition, or all calls. Other nodes follow within about one sweep
     interval. Calls in flight finish. If the hold exists, it is returned unchanged. Safe to retry.
@@ -170,6 +175,17 @@ class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
         """Erases an ended saga's payloads, labels and calls now, as retention would later. Its id stays reserved. Its children
         and its rerun hold copies, and need requests of their own. Safe to retry. Fails with `PURGE_REFUSED`, whose message
         gives the reason.
+        """
+
+    @_abc_1.abstractmethod
+    def MarkSagaChecked(
+        self,
+        request: _operator_service_pb2.MarkSagaCheckedRequest,
+        context: _aio.ServicerContext[_operator_service_pb2.MarkSagaCheckedRequest, _abc.Awaitable[_operator_service_pb2.MarkSagaCheckedResponse]],
+    ) -> _abc.Awaitable[_operator_service_pb2.MarkSagaCheckedResponse]:
+        """Records in `Saga.check` that an operator has checked an `unproven` saga, whose outcome stays as it is. The saga may
+        be purged. Safe to retry: a saga that is checked already keeps its check, and gets no audit entry. Fails with
+        `CHECK_REFUSED` unless the saga is `unproven`, has ended, and has no work left.
         """
 
     @_abc_1.abstractmethod

@@ -276,6 +276,7 @@ class Saga(_message.Message):
     ASSUMPTIONS_FIELD_NUMBER: _builtins.int
     ACTIVITY_FIELD_NUMBER: _builtins.int
     STATUS_JSON_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -486,6 +487,12 @@ class Saga(_message.Message):
     def assumptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assumption]:
         """Why the saga is `unproven`. It may be empty or incomplete if a node of release 0.8.0 or earlier wrote the saga."""
 
+    @_builtins.property
+    def check(self) -> Global___Check:
+        """Set once an operator has checked this `unproven` saga. A further assumption clears it, and so does a write by a
+        node of release 0.9.0 or earlier.
+        """
+
     def __init__(
         self,
         *,
@@ -548,10 +555,11 @@ class Saga(_message.Message):
         assumptions: _abc.Iterable[Global___Assumption] | None = ...,
         activity: _builtins.str = ...,
         status_json: _builtins.str = ...,
+        check: Global___Check | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "activity", b"activity", "ancestor_definition_names", b"ancestor_definition_names", "assumptions", b"assumptions", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "function_error", b"function_error", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "patches", b"patches", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "point_of_no_return_step", b"point_of_no_return_step", "progress_time", b"progress_time", "purged", b"purged", "rerun_impossible", b"rerun_impossible", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "status_json", b"status_json", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "activity", b"activity", "ancestor_definition_names", b"ancestor_definition_names", "assumptions", b"assumptions", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "check", b"check", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "function_error", b"function_error", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "patches", b"patches", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "point_of_no_return_step", b"point_of_no_return_step", "progress_time", b"progress_time", "purged", b"purged", "rerun_impossible", b"rerun_impossible", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "status_json", b"status_json", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -584,6 +592,42 @@ class Assumption(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Assumption: _TypeAlias = Assumption  # noqa: Y015
+
+@_typing.final
+class Check(_message.Message):
+    """The record of `MarkSagaChecked`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_FIELD_NUMBER: _builtins.int
+    CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
+    """Who checked the saga. See `AuditEntry.actor`."""
+    claimed_actor: _builtins.str
+    """The operator's self-reported, unverified name. May be empty."""
+    reason: _builtins.str
+    """The operator's note on what was checked and found."""
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp:
+        """When the check was recorded."""
+
+    def __init__(
+        self,
+        *,
+        actor: _builtins.str = ...,
+        claimed_actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "claimed_actor", b"claimed_actor", "create_time", b"create_time", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Check: _TypeAlias = Check  # noqa: Y015
 
 @_typing.final
 class AppliedPatch(_message.Message):

@@ -34,6 +34,7 @@ EMPTY = Any(type_url="/google.protobuf.Empty")
 CHANGES = {
     "RegisterSagaDefinition", "RegisterParticipant", "DeregisterParticipant", "AbortSaga", "SignalSaga", "RunSagaNow",
     "TerminateSaga", "RetryDeadLetter", "ResolveDeadLetter", "PlaceHold", "ReleaseHold", "RerunSaga", "PurgeSaga",
+    "MarkSagaChecked",
 }  # fmt: skip
 RESULTS = {"StartSaga", "WaitSaga", "OpenSaga", "ExecuteStep", "AnnounceStep", "ReportStep", "CommitSaga"}
 UNPRIVILEGED = {
@@ -91,6 +92,7 @@ async def test_every_change_records_its_principal(site):
         await b.start("b-order", order("nowhere"), saga_id="b-5", wait_s=20)
         await operator.RerunSaga(operator_pb.RerunSagaRequest(saga_id="b-5", reason="test"))
         await operator.PurgeSaga(operator_pb.PurgeSagaRequest(saga_id="b-5", reason="test"))
+        await check_an_unproven_saga(teams)
         await b.registry.DeregisterParticipant(DeregisterParticipantRequest(name="b-pay", instance_id="i1"))
         static = {"name": "bank", "services": [PAY], "connection": {"target": teams.b_server.address}}
         await teams["operator"].registry.RegisterParticipant(
@@ -110,6 +112,13 @@ async def test_every_change_records_its_principal(site):
     }
     details = {"name": "b-order", "version": first.version, "made_default": True, "previous_default": second.version}
     assert json.loads(log[3].details_json) == details
+
+
+async def check_an_unproven_saga(teams):
+    sagas = teams["b"].sagas
+    opened = await sagas.OpenSaga(pb.OpenSagaRequest(saga_id="b-6", name="b-open", idle_timeout={"seconds": 60}))
+    await sagas.CommitSaga(pb.CommitSagaRequest(saga_id="b-6", driver=opened.driver, unproven=True))
+    await teams["operator"].operator.MarkSagaChecked(operator_pb.MarkSagaCheckedRequest(saga_id="b-6", reason="test"))
 
 
 async def settle_dead_letters(teams):

@@ -4,8 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.assumptions import MAX_ASSUMPTIONS, Assumption, explain_assumptions, with_assumption
-from amends_coordinator.core.model.links import Links
-from tests.support.core.sagas import saga_of, step
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.events import Delivered
+from amends_coordinator.core.model.links import Check, Links
+from amends_coordinator.core.model.states import SagaState
+from tests.support.core.sagas import at, saga_of, step
 
 pytestmark = pytest.mark.unit
 
@@ -28,3 +31,15 @@ def test_mark_from_another_release_gets_general_advice(links):
     saga = replace(saga_of(step("pay")), unproven=True, links=links)
 
     assert explain_assumptions(saga) == [UNRECORDED]
+
+
+def test_delivery_that_began_before_an_assumption_does_not_bring_the_check_back():
+    check = Check(actor="ada", claimed_actor="", reason="no charge remains", time=at(0).now)
+    checked = replace(saga_of(step("pay")), state=SagaState.COMMITTED, unproven=True, links=Links(check=check))
+    delivered = Delivered(at(1), replace(checked.links, notified=1))
+
+    assumed = with_assumption(checked, Assumption.APPLIED_ONCE, "pay")
+    saga = decide(assumed, delivered).saga
+
+    assert saga.links.notified == 1
+    assert saga.check is None

@@ -198,7 +198,9 @@ async def hold_on_a_participant(follow, site, **_):
 async def unproven_saga(follow, site, **_):
     replies = {"a/action": [SILENT], "a/compensation": [NOTHING_THERE]}
     await (await site.start("assumed", replies, retry=ONCE, by_key=True)).wait()
-    await follow(site.terminal, "^assumed .* unproven", "assumed/a/action", values={"ID": "assumed"})
+    await follow(
+        site.terminal, "^assumed .* unproven", "assumed/a/action", "marked as checked", values={"ID": "assumed"}
+    )
 
 
 async def refuse(call):

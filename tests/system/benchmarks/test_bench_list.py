@@ -58,6 +58,7 @@ def questions(now: Instant) -> dict[str, SagaFilter]:
         "label of one": SagaFilter(labels=MappingProxyType({"order": "o-17"})),
         "attention": SagaFilter(attention_required=True),
         "unproven": SagaFilter(unproven=True),
+        "unchecked": SagaFilter(unchecked=True),
         "owed": SagaFilter(compensations_owed=True),
         "given up": SagaFilter(may_be_given_up=True),
         "failure step": SagaFilter(failure_step="step1"),

@@ -95,6 +95,9 @@ EXEMPT = {
     "it erases the records that the oracle reads, and changes no outcome": (
         *(f"PurgeSaga({field})" for field in ("saga_id", "validate_only", "reason", "claimed_actor")),
     ),
+    "it changes no outcome, which the state exploration checks": (
+        *(f"MarkSagaChecked({field})" for field in ("saga_id", "reason", "claimed_actor")),
+    ),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }

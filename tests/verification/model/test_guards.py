@@ -146,6 +146,10 @@ def _resume_without_correction(saga, _, at, resume=restore.resume_paused):
     return resume(saga, at.now, at)
 
 
+def _even_before_its_end(saga):
+    return saga.unproven
+
+
 def _whenever_unanswered(answer):
     return answer.outcome in (Outcome.NOT_SENT, Outcome.UNKNOWN)
 
@@ -153,6 +157,7 @@ def _whenever_unanswered(answer):
 CALM = Scenario(shape="C-C", outages=False, crashes=False, timeouts=False)
 ALONE = Scenario(shape="C", guarantee=KEY)
 DECLINES = Scenario(shape="C", declines=True, released=True, outages=False)
+FOLLOW_UP = replace(CALM, shape="C", guarantee=NONE, lookup=False, follow_up=True, rounds=2)
 ADDED = replace(ALONE, redeploys=True, outages=False)
 QUEUED = replace(CALM, shape="C", lookup=False, queues=True)
 OLD_ROWS = Scenario(shape="C", old_rows="another request", outages=False)
@@ -160,6 +165,7 @@ LOCKED = Scenario(shape="C", lookup=False, outages=False, locks="wait")
 RESOURCE = replace(CALM, shape="C-O", guarantee=KEY, names="free", lookup=True, rounds=2)
 WITHOUT = (
     Without("awaits_locks", _never, LOCKED, "S14"),
+    Without("may_be_checked", _even_before_its_end, FOLLOW_UP, "S4"),
     Without("was_turned_away", _never, QUEUED, "S13"),
     Without("was_turned_away", _whenever_unanswered, QUEUED, "S2"),
     Without("sleep_has_ended", _always, Scenario(shape="S"), "S3"),
@@ -637,6 +643,18 @@ def test_charge_after_a_cancellation_is_found(monkeypatch) -> None:
     monkeypatch.setattr(guards, "has_seen_everything", _always)
     (trace,) = explore_function(CANCELLABLE).broken
     assert trace.startswith("S6: pivot_1 began although stop-1 came first")
+
+
+def _keep_the_check(saga, assumption, step, assume=draft.with_assumption):
+    assumed = assume(saga, assumption, step)
+    return structs.replace(assumed, links=structs.replace(assumed.links, check=saga.check))
+
+
+def test_check_that_outlives_an_assumption_is_found(monkeypatch) -> None:
+    """S4."""
+    monkeypatch.setattr(draft, "with_assumption", _keep_the_check)
+    broken = Explorer(FOLLOW_UP, wanted="S4").explore().broken
+    assert broken[0].startswith("S4: a check outlives a new assumption")
 
 
 def test_every_guard_has_a_removal_case() -> None:

@@ -43,6 +43,15 @@ class Original(Struct, frozen=True, kw_only=True):
     created_time: Instant
 
 
+class Check(Struct, frozen=True, kw_only=True):
+    """An operator's record of having checked an unproven saga. It repeats the command's audit entry."""
+
+    actor: str
+    claimed_actor: str
+    reason: str
+    time: Instant
+
+
 class Links(Struct, frozen=True, kw_only=True):
     """A saga's parent, and what the saga has delivered to others. It stays due while it owes a delivery.
 
@@ -56,6 +65,7 @@ class Links(Struct, frozen=True, kw_only=True):
         is_held: The saga started under a hold, and its timeout has not begun.
         original: Set if the saga is a rerun. See `core.reruns`.
         assumptions: Why the saga is unproven, as pairs of an assumption's name and a step. See `core.assumptions`.
+        check: Set if an operator has checked the saga since its last assumption.
 
     An older node drops the attributes that it does not know, and runs the saga by its own rules.
     """
@@ -69,6 +79,7 @@ class Links(Struct, frozen=True, kw_only=True):
     is_held: bool = False
     original: Original | None = None
     assumptions: tuple[tuple[str, str], ...] = ()
+    check: Check | None = None
 
 
 class ChildFacts(Struct, frozen=True, kw_only=True):

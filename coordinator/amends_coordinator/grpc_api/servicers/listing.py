@@ -93,6 +93,7 @@ def saga_query(checks: Checks, request: pb.ListSagasRequest, *, now: Instant) ->
             labels=checks.labels("labels", request.labels),
             attention_required=request.attention_required,
             unproven=request.unproven,
+            unchecked=request.unchecked,
             compensations_owed=request.compensations_owed,
             may_be_given_up=request.given_up,
             failure_step=checks.without_nul("failure_step", request.failure_step),
@@ -143,7 +144,11 @@ async def saga_page(
     if saga_filter.failing_method:
         saga_filter = replace(saga_filter, method_queues=waits.present_queue_states(saga_filter.failing_method))
 
-    page = pb.ListSagasResponse(without_waits=saga_filter.without_waits, failing_method=saga_filter.failing_method)
+    page = pb.ListSagasResponse(
+        without_waits=saga_filter.without_waits,
+        failing_method=saga_filter.failing_method,
+        unchecked=saga_filter.unchecked,
+    )
     next_position = query.before
     page_bytes = 0
     doubtful_count = 0

@@ -172,6 +172,14 @@ class OperatorService:
         purged = await purge_saga(self._ledger, self._commands, saga_id, actor, validate_only=request.validate_only)
         return pb.PurgeSagaResponse(purged=purged)
 
+    async def MarkSagaChecked(self, request: pb.MarkSagaCheckedRequest, context: Context) -> pb.MarkSagaCheckedResponse:
+        checks = Checks()
+        saga_id = checks.saga_id("saga_id", request.saga_id)
+        actor = command_actor(checks, request, context)
+        checks.raise_if_any()
+        stored = await self._commands.mark_checked(saga_id, actor)
+        return pb.MarkSagaCheckedResponse(saga=await self._required_message(saga_id, stored))
+
     async def PlaceHold(self, request: pb.PlaceHoldRequest, context: Context) -> pb.PlaceHoldResponse:
         checks = Checks()
         key = _hold_key(checks, request)

@@ -707,6 +707,7 @@ def _matches(wanted: SagaFilter, record: Record) -> bool:
         and all(saga.labels.get(key) == value for key, value in wanted.labels.items())
         and (saga.attention_required or not wanted.attention_required)
         and (saga.unproven or not wanted.unproven)
+        and ((saga.unproven and saga.check is None) or not wanted.unchecked)
         and (saga.compensations_owed > 0 or not wanted.compensations_owed)
         and _is_served(wanted, record)
         and wanted.created.holds(saga.created_time)

@@ -69,6 +69,7 @@ class SagaFilter:
     queues of the lock's name follow, with the oldest first. `failure_step` also matches the items of a fan-out.
     `may_be_given_up` applies the function of that name in `core.given_up`, and the caller judges the sagas that remain.
     `failing_method` selects the sagas that the method holds up (see `failed_calls`), given its `method_queues`.
+    `unchecked` selects the unproven sagas that have no `Saga.check`.
     """
 
     states: frozenset[SagaState] = frozenset()
@@ -77,6 +78,7 @@ class SagaFilter:
     labels: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
     attention_required: bool = False
     unproven: bool = False
+    unchecked: bool = False
     compensations_owed: bool = False
     may_be_given_up: bool = False
     failure_step: str = ""

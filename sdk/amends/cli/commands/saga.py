@@ -37,7 +37,7 @@ from amends.cli.render.views import Display, SagaDetail
 from amends.cli.steps import require_calls
 from amends.errors import CoordinatorUnavailableError, NoReplyError, ReplyTimeoutError
 from amends.keys import new_saga_id
-from amends.v1.operator_service_pb2 import RunSagaNowRequest, TerminateSagaRequest
+from amends.v1.operator_service_pb2 import MarkSagaCheckedRequest, RunSagaNowRequest, TerminateSagaRequest
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import (
     AbortSagaRequest,
@@ -342,6 +342,18 @@ def terminate(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAUL
     """
     request = TerminateSagaRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
     _report(call(coordinator, lambda api: api.operator.TerminateSaga, request).saga, "terminated")
+
+
+@saga_commands.command()
+def mark_checked(saga_id: SagaId, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
+    """Record that you have checked an unproven saga. Give a note on what you found as the reason.
+
+    The saga stays unproven, and its outcome does not change. It leaves `amends saga list --unchecked`.
+    """
+    request = MarkSagaCheckedRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
+    saga = call(coordinator, lambda api: api.operator.MarkSagaChecked, request).saga
+    is_recorded = saga.check.reason == reason
+    _report(saga, "marked as checked" if is_recorded else "checked already, so the earlier note stays")
 
 
 saga_commands.command()(rerun)

@@ -100,6 +100,7 @@ def _note(saga: Saga, *, shows_progress_time: bool) -> Text:
         Text("abort pending", BACKWARD) if saga.abort_pending else Text(),
         Text(f"given up{failed_at}", BACKWARD) if saga.given_up else Text(),
         Text("unproven", BACKWARD) if saga.unproven else Text(),
+        Text("checked", QUIET) if saga.HasField("check") else Text(),
         Text("purged", QUIET) if saga.purged else Text(),
         Text(f"sleeps until {instant(saga.sleep_end_time)}", QUIET) if saga.HasField("sleep_end_time") else Text(),
         Text(wait_text(saga), QUIET),

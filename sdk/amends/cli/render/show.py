@@ -284,6 +284,15 @@ def _lock_state(saga: Saga, lock: SagaLock) -> str:
     return unheld_label(saga)
 
 
+def _assumption_notes(saga: Saga) -> Iterator[Text]:
+    for title, text in assumptions(saga):
+        yield Text(escape(f"{title}: {text}"), BACKWARD)
+    if saga.HasField("check"):
+        check = saga.check
+        claim = f" (self-reported: {check.claimed_actor})" if check.claimed_actor else ""
+        yield Text(escape(f"checked by {check.actor}{claim} at {instant(check.create_time)}: {check.reason}"))
+
+
 def _notes(saga: Saga) -> Iterator[Text]:
     if saga.HasField("pause_time"):
         yield Text(f"on hold (everything): restored, with its timers stopped at {instant(saga.pause_time)}", BACKWARD)
@@ -296,8 +305,7 @@ def _notes(saga: Saga) -> Iterator[Text]:
         yield Text(f"attention required{counted}", BAD)
     if saga.compensations_owed:
         yield Text(f"compensations owed: {saga.compensations_owed}", BACKWARD)
-    for title, text in assumptions(saga):
-        yield Text(escape(f"{title}: {text}"), BACKWARD)
+    yield from _assumption_notes(saga)
     if saga.client_driven and saga.state == Saga.STATE_RUNNING and not saga.point_of_no_return_passed:
         yield Text(f"open: rolls back if its client is idle for {duration(saga.idle_timeout.ToMicroseconds())}")
     if saga.abort_requested:

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
+from amends_coordinator.core.model.links import Check, Links
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import DeadLetter, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, IntentState, SagaState
@@ -24,6 +25,8 @@ pytestmark = pytest.mark.conformance
 
 COUNT = 90
 LIMIT = 24
+CHECKED = Links(check=Check(actor="ada", claimed_actor="", reason="no charge remains", time=after(3)))
+QUOTES_A_CHECK = Links(reported='"check":{')
 NEWER = dataclasses.replace(DEFINITION, version=DefinitionVersion("1111111111111111"), created_time=after(1))
 OTHER = StoredDefinition(
     name="refund", version=DefinitionVersion("2222222222222222"), content=b"refund", created_time=after(2)
@@ -75,6 +78,7 @@ ALONE: dict[str, tuple[SagaFilter, Test]] = {
     "unknown label": (SagaFilter(labels=MappingProxyType({"team": "none"})), lambda _, __: False),
     "attention": (SagaFilter(attention_required=True), lambda each, _: each.attention_required),
     "unproven": (SagaFilter(unproven=True), lambda each, _: each.unproven),
+    "unchecked": (SagaFilter(unchecked=True), lambda each, _: each.unproven and each.check is None),
     "owed": (SagaFilter(compensations_owed=True), lambda each, _: each.compensations_owed > 0),
     "may be given up": (SagaFilter(may_be_given_up=True), failed_with(0, 2, 4, 6)),
     "failure step": (SagaFilter(failure_step="ship"), failed_with(2, 3)),
@@ -162,6 +166,7 @@ def made(number: int) -> tuple[Saga, Saga, tuple[str, ...]]:
         progress_time=Instant(began.created_time + 3 * (number % 50)),
         failure=FAILURES[number % 7] if rolls_back or state is SagaState.COMPENSATED else None,
         unproven=number % 7 == 1,
+        links={1: CHECKED, 8: QUOTES_A_CHECK}.get(number % 21),
         compensations_owed=number % 3 if rolls_back else 0,
         dead_letters=(letter,) if number % 6 == 3 else (),
         ended_time=written if state.ended else None,

@@ -15,12 +15,21 @@ from msgspec.structs import replace
 from amends_coordinator.core import barrier, locks, restore
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, Refusal, ReportChildren, Signal
+from amends_coordinator.core.commands import (
+    ChildReport,
+    Command,
+    CommandRefusedError,
+    MarkChecked,
+    Refusal,
+    ReportChildren,
+    Signal,
+)
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId, declared_name
 from amends_coordinator.core.model.instructions import IgnoreLateAnswer
+from amends_coordinator.core.model.links import Check, Links
 from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
 from amends_coordinator.core.transitions import IllegalTransitionError
@@ -54,6 +63,9 @@ LOST_US = 2 * FAR_US
 """The time from a backup until its release, which is longer than every timeout."""
 
 MARK_DROPPED = "S15: a decision drops the mark of an abort"
+
+MARK_CHECKED = MarkChecked(at=NOW, actor="operator", claimed_actor="", reason="nothing remains")
+CHECK = Check(actor="operator", claimed_actor="", reason="nothing remains", time=NOW.now)
 
 CallKey = tuple[int, Direction]
 """A step's index and a call direction."""
@@ -347,6 +359,7 @@ class Graph:
         if not is_new:
             self._require_illegal(saga, Started(NOW), "S9: the saga starts a second time")
         self._probe_abort(saga)
+        self._probe_check(saga)
         self._probe_timers(saga)
         if self.scenario.clock_faults and saga.due_time is not None:
             self._probe_earlier_clock(saga)
@@ -453,6 +466,34 @@ class Graph:
                 found = replace(found, saga=replace(found.saga, abort_requested=False))
             if found != expected:
                 self.broken.append(("S15: the mark of an abort changes a decision of the rollback", describe(cause)))
+
+    def _probe_check(self, saga: Saga) -> None:
+        """Only an unproven saga at its end can be checked. That changes nothing else, so keys omit the check."""
+        label = "an operator marks the saga as checked"
+        decision = _decision_or_error(saga, MARK_CHECKED)
+        is_allowed = saga.unproven and saga.state.ended and saga.due_time is None
+        if isinstance(decision, Decision) is not is_allowed:
+            self.broken.append(("S4: a check is refused or accepted wrongly", label))
+
+        if isinstance(decision, Decision):
+            if decision.saga != replace(saga, links=Links(check=CHECK)):
+                self.broken.append(("S8: a check changes more than its record", label))
+            if decide_command(decision.saga, MARK_CHECKED).changed:
+                self.broken.append(("S11: a repeated check changed the saga", label))
+        if saga.unproven and saga.state.ended:  # The retry of a dead letter gives a checked saga work again.
+            self._probe_checked(saga)
+
+    def _probe_checked(self, saga: Saga) -> None:
+        """A check changes no decision, and lasts until the next assumption. A canonical saga has recorded none."""
+        answers = [AttemptEnded(NOW, i.step, i.direction, i.attempt, OK) for i in saga.intents if i.in_flight]
+        for cause in (*inputs.events(saga, self.scenario), *answers, *inputs.commands(saga, self.scenario)):
+            expected = _decision_or_error(replace(saga, links=Links()), cause)
+            if isinstance(expected, Decision) and not expected.saga.links.assumptions:
+                expected = replace(expected, saga=replace(expected.saga, links=Links(check=CHECK)))
+
+            found = _decision_or_error(replace(saga, links=Links(check=CHECK)), cause)
+            if found != expected:
+                self.broken.append(("S4: a check outlives a new assumption, or changes a decision", describe(cause)))
 
     def _edge(self, before: Saga, decision: Decision, cause: Event | Command, label: str) -> Edge:
         left = tuple((self._place[step], direction) for step, direction in Move(before, cause, decision).abandoned)

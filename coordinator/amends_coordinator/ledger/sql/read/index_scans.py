@@ -68,6 +68,7 @@ def conditions(wanted: SagaFilter) -> dict[str, Condition]:
         "state": (len(states) < STATES, _padded("of_state", states, STATES)),
         "attention": (wanted.attention_required, {}),
         "unproven": (wanted.unproven, {}),
+        "unchecked": (wanted.unchecked, {}),
         "owed": (wanted.compensations_owed, {}),
         "may_be_given_up": (wanted.may_be_given_up, {}),
         "failure_step": (bool(wanted.failure_step), {"of_step": wanted.failure_step}),
@@ -122,7 +123,7 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
     by_state: list[QueryPlan] = []
     if wanted.attention_required:
         by_state.append(_by_state(states, _marked("ix_saga_attention", "attention")))
-    if wanted.unproven:
+    if wanted.unproven or wanted.unchecked:  # Sagas are checked one at a time, so the scan has few to skip.
         by_state.append(_by_state(states, _marked("ix_saga_unproven", "unproven")))
     if wanted.stalled_since is not None or wanted.failing_method:
         by_state.append(_by_state(states, _unfinished))

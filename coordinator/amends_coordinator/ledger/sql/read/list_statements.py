@@ -243,6 +243,11 @@ def _may_be_given_up(row: Columns) -> ColumnElement[bool]:
     return or_(is_unanswered, is_error, row.failure_reason == given_up.OUTCOME_UNKNOWN)
 
 
+def _is_unchecked(row: Columns) -> ColumnElement[bool]:
+    """Test the text of `links`. No string in it can match, because JSON escapes its quotation marks."""
+    return and_(row.unproven, ~func.coalesce(row.links, "").contains('"check":{'))
+
+
 def _has_failure_step(row: Columns) -> ColumnElement[bool]:
     """Compare both names with a final dot, so that a fan-out's name is a prefix of only its own items."""
     step = func.coalesce(row.failure_step, NO_STEP, type_=Text()) + "."
@@ -264,6 +269,7 @@ _OF_THE_ROW: dict[str, Callable[[Columns], ColumnElement[bool]]] = {
     "definition_version": lambda row: row.definition_version == bindparam("of_definition_version"),
     "attention": lambda row: row.attention_required,
     "unproven": lambda row: row.unproven,
+    "unchecked": _is_unchecked,
     "owed": lambda row: row.compensations_owed > 0,
     "may_be_given_up": _may_be_given_up,
     "failure_step": _has_failure_step,
