@@ -7,7 +7,10 @@ TEXT_LIMIT_BYTES = 2048
 
 def clean_text(text: str) -> str:
     """Escape control characters and lone surrogates, and truncate to 2 KiB of UTF-8."""
-    escaped = "".join(_escaped(character) for character in text[:TEXT_LIMIT_BYTES])
+    escaped = text[:TEXT_LIMIT_BYTES]
+    if not escaped.isprintable():
+        escaped = "".join(map(_escaped, escaped))
+
     data = escaped.encode("utf-8")
     if len(data) <= TEXT_LIMIT_BYTES:
         return escaped

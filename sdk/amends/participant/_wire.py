@@ -8,6 +8,7 @@ inside the status details.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_right
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -38,6 +39,8 @@ MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf D
 SEE_LOG = "; see the participant's log"
 CHECKED_SUFFIX = ".checked"
 """Ends an instance id. It replaces `headers.ROW_CHECKED`, which a server without a step interceptor never sends."""
+
+_PERCENT_ENCODED_SIZES = bytes(1 if 0x20 <= byte <= 0x7E and byte != ord("%") else 3 for byte in range(256))
 
 Pair: TypeAlias = tuple[str, str | bytes]
 Trailers: TypeAlias = tuple[Pair, ...]
@@ -185,13 +188,13 @@ def cut_utf8(text: str, limit_bytes: int) -> bytes:
     return text.encode("utf-8", "replace")[:limit_bytes].decode("utf-8", "ignore").encode("utf-8")
 
 
-def _percent_encoded_sizes(text: str) -> Iterable[int]:
-    return (1 if 0x20 <= byte <= 0x7E and byte != ord("%") else 3 for byte in text.encode("utf-8", "replace"))
+def _percent_encoded_sizes(text: str) -> bytes:
+    return text.encode("utf-8", "replace").translate(_PERCENT_ENCODED_SIZES)
 
 
 def _cut_message(text: str, limit_bytes: int = TEXT_LIMIT_BYTES) -> str:
-    totals = accumulate(_percent_encoded_sizes(text[:TEXT_LIMIT_BYTES]))
-    fitting_bytes = sum(1 for total in totals if total <= limit_bytes)
+    totals = list(accumulate(_percent_encoded_sizes(text[:TEXT_LIMIT_BYTES])))
+    fitting_bytes = bisect_right(totals, limit_bytes)
     return cut_utf8(text, fitting_bytes).decode()
 
 

@@ -7,6 +7,7 @@ import traceback
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
@@ -28,6 +29,20 @@ SDK_FOLDER = f"{Path(__file__).parents[2]}{os.sep}"
 
 _MAX_CAUSES = 10  # A chain can have a cycle.
 _STANDARD_LIBRARY = f"{Path(traceback.__file__).parent}{os.sep}"
+
+
+class Place(NamedTuple):
+    """One entry of a traceback."""
+
+    filename: str
+    lineno: int
+    name: str
+
+
+def places_of(error: BaseException) -> list[Place]:
+    """List a traceback, outermost first. `traceback.extract_tb` also reads the source, which is slow in an outage."""
+    entries = traceback.walk_tb(error.__traceback__)
+    return [Place(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in entries]
 
 
 def origin_text(error: BaseException) -> str:
@@ -84,14 +99,14 @@ def _cause_text(error: BaseException) -> str:
     return text
 
 
-def _frames(error: BaseException) -> list[traceback.FrameSummary]:
+def _frames(error: BaseException) -> list[Place]:
     """Return the application's innermost frames, innermost first."""
     bug = _bug_in(error)
-    stack = list(traceback.extract_tb(error.__traceback__))
+    stack = places_of(error)
     if bug is not error:
-        stack += traceback.extract_tb(bug.__traceback__)
+        stack += places_of(bug)
 
-    by_package: dict[str, list[traceback.FrameSummary]] = {}
+    by_package: dict[str, list[Place]] = {}
     for frame in stack:
         installed = INSTALLED_PACKAGE.match(frame.filename)
         is_standard = not installed and frame.filename.startswith(_STANDARD_LIBRARY)
@@ -104,7 +119,7 @@ def _frames(error: BaseException) -> list[traceback.FrameSummary]:
     return frames[::-1][:FRAME_COUNT]
 
 
-def _place(frame: traceback.FrameSummary) -> str:
+def _place(frame: Place) -> str:
     return f"{_module_name(frame.filename)}.{frame.name} (line {frame.lineno})"
 
 
