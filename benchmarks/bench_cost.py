@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import logging
 import os
 import re
 import signal
@@ -34,7 +35,11 @@ ORDERS = {
     "function": function,
     "dataclass_function": dataclass_function,
 }
-TRANSACTIONS = {"transactions": transactions.new_order, "nested_items": transactions.new_large_order}
+TRANSACTIONS = {
+    "transactions": transactions.new_order,
+    "nested_items": transactions.new_large_order,
+    "failed_attempt": transactions.new_retried_order,
+}
 CASES = (*ORDERS, "embedded", *TRANSACTIONS)
 RECORD = Path(__file__).with_name("recorded_cost.json")
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -185,6 +190,7 @@ def main() -> None:
     options = vars(parser.parse_args())
     cases, functions, record = options.pop("case") or CASES, options.pop("functions"), options.pop("record")
     check_names()
+    logging.getLogger("amends.participant").addHandler(logging.NullHandler())  # One case raises on purpose.
 
     figures: Figures = {}
     sagas = WAVES * options["in_flight"]

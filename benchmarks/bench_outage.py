@@ -5,7 +5,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import json
 import logging
+import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -21,17 +24,17 @@ from statistics import median
 from typing import NamedTuple
 
 from amends import Committed, ParticipantServer, RunningSaga, Saga, SagaClient, Service, TryLater, embedded
+from benchmarks.bench_peers import CHECKOUT, ENVIRONMENT
 from benchmarks.measuring import Figures, cpu_s, lines_of, progress, publish
+from benchmarks.peers.burst import LIMIT_S, PAUSE_S
 from benchmarks.scratch import scratch
 from benchmarks.testbed import Testbed, has_postgres
 
 DAY = timedelta(days=1)
 HANG_S = 10
-PAUSE_S = 0.13
-"""The pause between two unrelated sagas. It does not divide the sweep interval, so they meet each phase of a sweep."""
 STARTS_AT_ONCE = 50
-BURST_LIMIT_S = 240
-"""The measurement goes on after this time, even if some orders have not reached the vendor."""
+BURSTS = ("failing", "healthy")
+BURST_ORDERS = 3_000
 
 
 class Case(NamedTuple):
@@ -156,7 +159,7 @@ async def outage(case: Case, saga: Saga) -> Figures:
 
         began_s = time.monotonic()
         burst = asyncio.create_task(start_orders(clients, case, saga))
-        figures["burst_ms"] = await unrelated_ms(clients[0], BURST_LIMIT_S, burst.done)
+        figures["burst_ms"] = await unrelated_ms(clients[0], LIMIT_S, burst.done)
         figures["burst_s"] = time.monotonic() - began_s
         if burst.done():
             burst.result()
@@ -180,18 +183,40 @@ def measure(case: Case, *, declared: bool = False) -> Figures:
         return pool.submit(_run, case, declared=declared).result()
 
 
+def measure_burst(python: Path, module: str, kind: str, orders: int = BURST_ORDERS) -> Figures:
+    """Run one system's module for `benchmarks.peers.burst` on a new SQLite file."""
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()) as folder:
+        command = [python, "-m", module, f"sqlite:///{folder}/ledger.db", str(orders), kind]
+        output = subprocess.check_output(command, cwd=CHECKOUT)
+    return json.loads(output.splitlines()[-1])
+
+
+def bursts(kind: str) -> Figures:
+    """Measure a burst from eight threads on amends, and on DBOS if it is installed."""
+    figures = measure_burst(Path(sys.executable), "benchmarks.burst", kind)
+    if (ENVIRONMENT / ".ready").exists():
+        peer = measure_burst(ENVIRONMENT / "bin/python", "benchmarks.peers.dbos_burst", kind)
+        figures |= {f"dbos_{key}": value for key, value in peer.items()}
+    else:
+        progress(f"{kind}: DBOS is skipped, because `make {ENVIRONMENT.name}/.ready` has not installed it")
+    return figures
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--cases", nargs="+", choices=[*BURSTS, *CASES], default=[*BURSTS, *CASES])
     parser.add_argument("--declared", action="store_true", help="the orders are declared sagas instead of functions")
     options = parser.parse_args()
 
     figures: Figures = {}
     for name in options.cases:
-        if CASES[name].is_cluster and not has_postgres():
+        if name in BURSTS:
+            measured = bursts(name)
+        elif CASES[name].is_cluster and not has_postgres():
             progress(f"{name}: skipped, because PostgreSQL is not installed")
             continue
-        measured = measure(CASES[name], declared=options.declared)
+        else:
+            measured = measure(CASES[name], declared=options.declared)
         progress(f"{name}:\n{lines_of(measured)}")
         figures |= {f"{key}_{name}": value for key, value in measured.items()}
     publish("bench-outage", figures)

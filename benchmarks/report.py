@@ -104,6 +104,8 @@ COST = """`make bench-cost` ({machine}) counts the work of one saga on SQLite, w
 | {transactions_statements} | {transactions_messages} |
 | The same, with 20 nested items in each request | {nested_items_application_bytecodes} | | \
 | {nested_items_statements} | {nested_items_messages} |
+| Embedded function of one step, whose first attempt raises | {failed_attempt_application_bytecodes} | | \
+| {failed_attempt_statements} | {failed_attempt_messages} |
 """
 
 

@@ -14,7 +14,18 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends import Committed, RunningSaga, SagaClient, Service, __version__, barrier, embedded, embedded_sync
+from amends import (
+    Committed,
+    Retry,
+    RunningSaga,
+    SagaClient,
+    Service,
+    __version__,
+    barrier,
+    current_step,
+    embedded,
+    embedded_sync,
+)
 from benchmarks.measuring import OneOrder
 from benchmarks.peers import entries, worker
 from benchmarks.peers.entries import Entry
@@ -70,6 +81,18 @@ async def large_order(saga: RunningSaga, entry: Entry, lines: list[Line]) -> Ent
     return entry
 
 
+@blocking.step(retry=Retry(initial_delay=timedelta(milliseconds=1)))
+def call_vendor(entry: Entry) -> None:
+    if current_step().attempt == 1:
+        raise ConnectionError(entry.account)
+
+
+@blocking.saga(timeout=timedelta(hours=12))
+async def retried_order(saga: RunningSaga, entry: Entry) -> None:
+    """Only `make bench-cost` runs this one."""
+    await saga.pivot(call_vendor(entry))
+
+
 @asynchronous.transaction(timeout=TIMEOUT)
 async def book_async(session: AsyncSession, entry: Entry, fee: int) -> Entry:
     await session.execute(entries.INSERT, entry.row(fee))
@@ -95,6 +118,10 @@ def new_order() -> Any:
 def new_large_order() -> Any:
     entry = entries.own_entry()
     return large_order(entry, [Line(f"{entry.account}-{number}", number) for number in range(20)])
+
+
+def new_retried_order() -> Any:
+    return retried_order(entries.own_entry())
 
 
 def check_committed(outcome: object) -> None:

@@ -1,8 +1,10 @@
 """Smoke test of the outage benchmark."""
 
+import sys
+
 import pytest
 
-from benchmarks.bench_outage import CASES, measure
+from benchmarks.bench_outage import BURSTS, CASES, measure, measure_burst
 from benchmarks.testbed import has_postgres
 
 
@@ -18,3 +20,12 @@ def test_orders_reach_the_vendor_and_another_saga_is_timed(name, declared):
 
     assert figures["orders_reached"] == 5
     assert figures["outage_ms"] > 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", BURSTS)
+def test_burst_from_threads_is_timed(kind):
+    figures = measure_burst(sys.executable, "benchmarks.burst", kind, orders=5)
+
+    assert figures["orders_per_s"] > 0
+    assert figures["burst_ms"] > 0
