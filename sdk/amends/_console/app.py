@@ -43,6 +43,7 @@ VIEWS: dict[str, Page] = {
 }
 COMMANDS: dict[str, Page] = {
     "/sagas/{id}/abort": commands.abort,
+    "/sagas/{id}/mark-checked": commands.mark_checked,
     "/sagas/{id}/signal": commands.signal,
     "/sagas/{id}/retry": commands.retry,
     "/sagas/{id}/resolve": commands.resolve,

@@ -30,8 +30,9 @@ class Group(NamedTuple):
 
 
 class Tally(NamedTuple):
-    """The sagas that one list has found. If it `is_partial`, older ones may match too."""
+    """The sagas that the list with this `filter` has found. If it `is_partial`, older ones may match too."""
 
+    filter: str
     found: int
     is_partial: bool
 
@@ -39,7 +40,7 @@ class Tally(NamedTuple):
 class Rollbacks(NamedTuple):
     """`groups` has the counts of compensated sagas, given-up causes first. `unproven_counts` has those among them.
 
-    `rerunnable` has the groups in which a rerun may start a saga.
+    An unproven saga counts only until it is checked. `rerunnable` has the groups in which a rerun may start a saga.
     """
 
     given_up: Tally
@@ -55,7 +56,7 @@ async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
     requests = (
         ListSagasRequest(states=[Saga.STATE_COMPENSATED], earliest_update_time=since, page_size=SAMPLE_SIZE),
         ListSagasRequest(given_up=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
-        ListSagasRequest(unproven=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
+        ListSagasRequest(unproven=True, unchecked=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
     )
     pages = await asyncio.gather(*(api.call(api.sagas.ListSagas, request) for request in requests))
     compensated, given_up, unproven = pages
@@ -64,13 +65,17 @@ async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
     given_up_count = sum(saga.given_up for saga in given_up.sagas)
     was_ignored = given_up_count < len(given_up.sagas)
 
+    # An older node ignores `unchecked`, and lists all unproven sagas. The link must then do so too.
+    unproven_filter = "unchecked" if unproven.unchecked else "unproven"
+
     by_id = {saga.saga_id: saga for page in pages for saga in page.sagas if saga.state == Saga.STATE_COMPENSATED}
+    unchecked = (saga for saga in by_id.values() if saga.unproven and not saga.HasField("check"))
     counts = Counter(map(_group_of, by_id.values()))
     return Rollbacks(
-        given_up=Tally(given_up_count, was_ignored or bool(given_up.next_page_token)),
-        unproven=Tally(len(unproven.sagas), bool(unproven.next_page_token)),
+        given_up=Tally("given_up", given_up_count, was_ignored or bool(given_up.next_page_token)),
+        unproven=Tally(unproven_filter, len(unproven.sagas), bool(unproven.next_page_token)),
         groups=sorted(counts.most_common(), key=lambda entry: not entry[0].given_up),
-        unproven_counts=Counter(_group_of(saga) for saga in by_id.values() if saga.unproven),
+        unproven_counts=Counter(map(_group_of, unchecked)),
         rerunnable={_group_of(saga) for saga in by_id.values() if may_rerun_by_filter(saga)},
         is_partial=bool(compensated.next_page_token),
     )

@@ -9,6 +9,8 @@ import httpx
 from amends import CompensationFailed, ParticipantServer, Rejected, Retry, Saga, current_step, method
 from amends._console.config import Config
 from amends._console.server import serve_console
+from amends.v1.saga_service_pb2 import CommitSagaRequest, OpenSagaRequest
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.support.security import CARD, Site, Store, Vault
 from vault.v1.vault_pb2 import ForgetRequest, ForgetResponse, StoreRequest
 from vault.v1.vault_pb2_grpc import VaultServiceServicer
@@ -58,6 +60,12 @@ class ConsoleSite(Site):
         for saga_id in saga_ids:
             handle = await self.sagas.start(failing, INPUT, saga_id=saga_id, labels={"note": MARKUP})
             assert isinstance(await handle.wait(), CompensationFailed)
+
+    async def commit_unproven(self, saga_id):
+        async with self.channel("operator") as channel:
+            sagas = SagaServiceStub(channel)
+            opened = await sagas.OpenSaga(OpenSagaRequest(saga_id=saga_id, idle_timeout={"seconds": 60}))
+            await sagas.CommitSaga(CommitSagaRequest(saga_id=saga_id, driver=opened.driver, unproven=True))
 
     @asynccontextmanager
     async def http(self, role=None):

@@ -6,7 +6,7 @@ from playwright.async_api import expect
 from amends import Saga
 from amends.v1.operator_service_pb2 import TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.sdk.console.site import MARKUP, Forget, Note, waiting
+from tests.sdk.console.site import MARKUP, Forget, Note, submit, waiting
 from tests.support.security import Store
 
 pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -52,6 +52,33 @@ async def test_operator_finds_a_failed_saga_and_retries_it(page, site):
 
     await shows_markup_as_text(page)
     assert site.vault.undone == ["s1"]
+
+
+async def test_only_an_operator_marks_an_unproven_saga_as_checked(page, site):
+    await site.commit_unproven("u1")
+    await site.commit_unproven("u2")
+
+    await sign_in(page, site, "viewer", "/sagas/u1")
+    await expect(page.get_by_text("Nobody has marked this saga as checked")).to_be_visible()
+    await expect(page.get_by_role("link", name="Mark as checked")).to_have_count(0)
+    async with site.http("viewer") as viewer:
+        assert (await viewer.get("/sagas/u1/mark-checked")).status_code == 403
+        assert (await submit(viewer, "/sagas/u1/mark-checked", reason="fine")).status_code == 403
+
+    await page.context.clear_cookies()
+    await sign_in(page, site, "operator")
+    await page.get_by_role("link", name="2 unproven").click()
+    await follow(page, "u1")
+    await follow(page, "Mark as checked")
+    await page.get_by_label("Note").fill(MARKUP)
+    await page.get_by_role("button", name="Mark as checked").click()
+
+    await expect(page.get_by_text("Checked by operator")).to_be_visible()
+    await shows_markup_as_text(page)
+
+    await page.goto("/")
+    await page.get_by_role("link", name="1 unproven").click()
+    await expect(page.locator("tbody .id")).to_have_text(["u2"])
 
 
 @pytest.mark.exhaustive

@@ -18,7 +18,7 @@ from amends._shared.payloads.rules import BOX, payload_form
 from amends._shared.step_forms import Form, form_of
 from amends._shared.waits import answer_fields
 from amends.errors import CoordinatorError
-from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest, MarkSagaCheckedRequest, ResolveDeadLetterRequest
 from amends.v1.saga_pb2 import DeadLetter, Resolution
 from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest
 
@@ -38,6 +38,18 @@ async def abort(visit: Visit) -> Response:
                 await visit.api.call(visit.api.sagas.AbortSaga, request)
 
     return await confirm(visit, "abort", apply, back=f"/sagas/{saga.saga_id}", saga=saga)
+
+
+async def mark_checked(visit: Visit) -> Response:
+    saga = await visit.api.get(visit.request.path_params["id"])
+
+    async def apply(reason: str) -> None:
+        request = MarkSagaCheckedRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
+        response = await visit.api.call(visit.api.operator.MarkSagaChecked, request)
+        if response.saga.check.reason != reason:
+            raise CommandError("The saga was checked already, so the earlier note stays.")
+
+    return await confirm(visit, "mark_checked", apply, back=f"/sagas/{saga.saga_id}", saga=saga)
 
 
 async def signal(visit: Visit) -> Response:
