@@ -8,7 +8,7 @@ from amends._shared.saga_functions import signal_of
 from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome
-from amends_coordinator.ports.ledger.failed_calls import is_retried
+from amends_coordinator.core.retried_calls import is_retried
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -39,6 +39,14 @@ def activity(saga: Saga, open_intents: Sequence[Intent]) -> str:
     if saga.is_opened:
         return "waiting for its client"
     return "running its function" if saga.plan.is_function and open_intents else ""
+
+
+def last_error(open_intents: Sequence[Intent]) -> str:
+    """Return `Saga.last_error`."""
+    for intent in open_intents:
+        if (is_retried(intent) and not intent.was_held) or intent.state is IntentState.PARKED or intent.child_problem:
+            return intent.last_error or intent.last_code
+    return ""
 
 
 def _verb(saga: Saga, intent: Intent) -> str:

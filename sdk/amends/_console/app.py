@@ -19,7 +19,7 @@ from starlette.types import ASGIApp
 
 from amends._connection.credentials import Credentials
 from amends._console.forms import describe_error
-from amends._console.pages import commands, dead_letters, holds, overview, registry, reruns, sagas
+from amends._console.pages import commands, dead_letters, holds, overview, registry, reruns, retries, sagas
 from amends._console.security import SecurityMiddleware
 from amends._console.visit import Backend, Visit
 from amends._operator.errors import CommandError
@@ -48,6 +48,8 @@ COMMANDS: dict[str, Page] = {
     "/sagas/{id}/retry": commands.retry,
     "/sagas/{id}/resolve": commands.resolve,
     "/sagas/{id}/rerun": reruns.rerun_one,
+    "/sagas/{id}/run-now": retries.retry_one,
+    "/retries/new": retries.retry_matching,
     "/reruns/new": reruns.rerun_matching,
     "/dead-letters/retry": partial(dead_letters.bulk, verb="retry"),
     "/dead-letters/resolve": partial(dead_letters.bulk, verb="resolve"),

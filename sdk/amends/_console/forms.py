@@ -45,6 +45,13 @@ def retry_request(visit: Visit, reason: str, letter_id: str = "") -> RetryDeadLe
     )
 
 
+def read_rate(visit: Visit) -> float:
+    try:
+        return float(visit.form.get("rate", ""))
+    except ValueError as error:
+        raise CommandError("The rate must be a positive number.") from error
+
+
 async def confirm(
     visit: Visit, template: str, apply: Callable[[str], Awaitable[str | None]], *, back: str, **values: object
 ) -> Response:

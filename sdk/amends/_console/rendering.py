@@ -10,12 +10,15 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._operator.diagnosis import assumptions
+from amends._operator.failing import call_title
 from amends._operator.filters import as_filter
 from amends._operator.functions import function_notes, late_abort
 from amends._operator.labels import (
     awaits_locks,
+    awaits_retry,
     ignored_label,
     intent_state,
+    is_failing,
     is_launch,
     letter_advice,
     letter_cause,
@@ -73,6 +76,7 @@ def environment() -> Environment:
         "as_filter": as_filter,
         "assumptions": assumptions,
         "awaits_locks": awaits_locks,
+        "call_title": call_title,
         "cut_middle": cut_middle,
         "duration": duration,
         "function_notes": function_notes,
@@ -105,4 +109,6 @@ def environment() -> Environment:
         "word": word,
     }
     templates.filters.update(filters)
+    tests: dict[str, Any] = {"awaiting_retry": awaits_retry, "failing": is_failing, "launch": is_launch}
+    templates.tests.update(tests)
     return templates

@@ -114,7 +114,7 @@ class PacedRun(ABC):
         self.progress = BulkProgress()
 
     async def apply(self, on_progress: Callable[[BulkProgress], None] = lambda _: None) -> BulkProgress:
-        """Send the command for each selected saga, oldest first. Cancel the task to stop.
+        """Send the command for each selected saga, in order. Cancel the task to stop.
 
         Raises:
             CoordinatorError: The coordinator stays unavailable, or rejects the credentials or the command's arguments.

@@ -3,13 +3,20 @@
 from amends._shared.formats import some_of
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.v1.operator_service_pb2 import FailingMethod
-from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DIRECTION_LOOKUP
+from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DIRECTION_LOOKUP, Intent
 
 _ROLES = {DIRECTION_COMPENSATION: "The compensation of", DIRECTION_LOOKUP: "The lookup of"}
 
 
-def failing_heading(failing: FailingMethod) -> str:
-    subject = f"{_ROLES.get(failing.direction, 'The step')} {some_of(failing.steps)}"
+def call_title(call: Intent | FailingMethod, steps: str, function_name: str) -> str:
+    """`function_name` is that of the call's method, if its participant has told it."""
+    if function_name:
+        return f"The compensation {function_name}, which undoes {steps},"
+    return f"{_ROLES.get(call.direction, 'The step')} {steps}"
+
+
+def failing_heading(failing: FailingMethod, function_name: str = "") -> str:
+    subject = call_title(failing, some_of(failing.steps), function_name)
     if LAUNCH_STEP in failing.steps:
         subject = "The call to a function's worker"
     noun = "saga" if failing.saga_count == 1 else "sagas"

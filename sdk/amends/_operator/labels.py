@@ -10,6 +10,7 @@ from amends._shared.polls import is_poll
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
 from amends._shared.saga_functions import FUNCTION_SILENT, LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
 from amends.v1.saga_pb2 import (
+    DIRECTION_LOOKUP,
     OUTCOME_NOT_SENT,
     OUTCOME_REJECTED,
     OUTCOME_REJECTED_SEALED,
@@ -58,6 +59,21 @@ def run_error(attempt: Attempt) -> str:
 def attempt_has_failed(attempt: Attempt) -> bool:
     has_error = attempt.outcome != OUTCOME_SUCCEEDED or bool(attempt.error_reason)
     return attempt.HasField("end_time") and has_error and not is_poll(attempt) and attempt.error_reason != STOPPED
+
+
+def is_failing(intent: Intent) -> bool:
+    """Whether a call is retried after a failure. A long step that works again has lost its `last_error`."""
+    ended = [attempt for attempt in intent.attempts if attempt.HasField("end_time")]
+    if intent.state != Intent.STATE_PENDING or not ended or not attempt_has_failed(ended[-1]):
+        return False
+    # A lookup that has found nothing only waits for its step's `settle_delay`.
+    is_answered = intent.direction == DIRECTION_LOOKUP and ended[-1].status_code in ("NOT_FOUND", "OK")
+    return not is_answered and bool(intent.last_error or intent.HasField("next_attempt_time"))
+
+
+def awaits_retry(intent: Intent) -> bool:
+    """Whether a failing call is in its backoff, which "Retry now" would end."""
+    return is_failing(intent) and intent.HasField("next_attempt_time") and not intent.waits_for
 
 
 def is_cancelled(intent: Intent, attempt: Attempt) -> bool:

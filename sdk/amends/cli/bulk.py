@@ -42,7 +42,13 @@ def names_of(saga_ids: Sequence[str]) -> str:
 
 
 async def apply_and_report(
-    run: PacedRun, *, noun: str, applied: str, skipped: str, refusal_limit: int | None = REFUSALS_SHOWN
+    run: PacedRun,
+    *,
+    noun: str,
+    applied: str,
+    skipped: str,
+    refused: str = "refused",
+    refusal_limit: int | None = REFUSALS_SHOWN,
 ) -> None:
     """Print the counts under these names, even after an error or an interrupt."""
     progress = run.progress
@@ -52,7 +58,7 @@ async def apply_and_report(
             task = bar.add_task(applied, total=progress.total)
             await run.apply(lambda _: bar.update(task, completed=progress.done))
     finally:
-        counts = f"{progress.applied} {applied}, {progress.skipped} {skipped}, {len(progress.refused)} refused"
+        counts = f"{progress.applied} {applied}, {progress.skipped} {skipped}, {len(progress.refused)} {refused}"
         typer.echo(f"{progress.total} {noun}: {counts}")
         _report_undone(progress, refusal_limit)
 

@@ -363,22 +363,28 @@ class RunSagaNowRequest(_message.Message):
     SAGA_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLAIMED_ACTOR_FIELD_NUMBER: _builtins.int
+    FAILED_CALLS_ONLY_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The saga's id. Required."""
     reason: _builtins.str
     """The reason for the audit log, at most 512 bytes."""
     claimed_actor: _builtins.str
     """See `RetryDeadLetterRequest.claimed_actor`."""
+    failed_calls_only: _builtins.bool
+    """If true, only calls whose last attempt has failed become due, so a poll keeps its interval. Each of them gets a
+    fresh budget, so that the early attempt cannot be its last. An older coordinator ignores this field.
+    """
     def __init__(
         self,
         *,
         saga_id: _builtins.str = ...,
         reason: _builtins.str = ...,
         claimed_actor: _builtins.str = ...,
+        failed_calls_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "reason", b"reason", "saga_id", b"saga_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_actor", b"claimed_actor", "failed_calls_only", b"failed_calls_only", "reason", b"reason", "saga_id", b"saga_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

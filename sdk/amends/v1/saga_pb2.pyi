@@ -277,6 +277,7 @@ class Saga(_message.Message):
     ACTIVITY_FIELD_NUMBER: _builtins.int
     STATUS_JSON_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
     saga_id: _builtins.str
     """The id chosen by the client, or a generated UUIDv7."""
     definition_name: _builtins.str
@@ -387,6 +388,10 @@ class Saga(_message.Message):
     status_json: _builtins.str
     """The typed status that a saga function has last published, as JSON. `status` then names its class. Empty after an
     accepted abort, a failure or the end, and in lists. It is encrypted at rest, but not redacted.
+    """
+    last_error: _builtins.str
+    """The `Intent.last_error`, or else the status code, of a call that is retried, is parked or waits for a child that
+    needs an operator. Set only by `ListSagas`.
     """
     @_builtins.property
     def input(self) -> _any_pb2.Any:
@@ -556,10 +561,11 @@ class Saga(_message.Message):
         activity: _builtins.str = ...,
         status_json: _builtins.str = ...,
         check: Global___Check | None = ...,
+        last_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "create_time", b"create_time", "deadline_time", b"deadline_time", "due_time", b"due_time", "end_time", b"end_time", "failure", b"failure", "idle_timeout", b"idle_timeout", "input", b"input", "lock_time", b"lock_time", "output", b"output", "pause_time", b"pause_time", "progress_time", b"progress_time", "sleep_end_time", b"sleep_end_time", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "activity", b"activity", "ancestor_definition_names", b"ancestor_definition_names", "assumptions", b"assumptions", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "check", b"check", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "function_error", b"function_error", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "patches", b"patches", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "point_of_no_return_step", b"point_of_no_return_step", "progress_time", b"progress_time", "purged", b"purged", "rerun_impossible", b"rerun_impossible", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "status_json", b"status_json", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_pending", b"abort_pending", "abort_requested", b"abort_requested", "activity", b"activity", "ancestor_definition_names", b"ancestor_definition_names", "assumptions", b"assumptions", "attention_required", b"attention_required", "blocking_saga_id", b"blocking_saga_id", "check", b"check", "client_driven", b"client_driven", "compensations_owed", b"compensations_owed", "create_time", b"create_time", "dead_letters", b"dead_letters", "deadline_time", b"deadline_time", "definition_name", b"definition_name", "definition_version", b"definition_version", "due_time", b"due_time", "end_time", b"end_time", "failed_steps", b"failed_steps", "failure", b"failure", "function", b"function", "function_error", b"function_error", "given_up", b"given_up", "idle_timeout", b"idle_timeout", "input", b"input", "intents", b"intents", "labels", b"labels", "last_error", b"last_error", "lock_time", b"lock_time", "locks", b"locks", "metadata", b"metadata", "node", b"node", "omitted_dead_letter_count", b"omitted_dead_letter_count", "omitted_intent_count", b"omitted_intent_count", "original_saga_id", b"original_saga_id", "output", b"output", "parent_saga_id", b"parent_saga_id", "parent_step", b"parent_step", "patches", b"patches", "pause_time", b"pause_time", "pivot_open", b"pivot_open", "point_of_no_return_passed", b"point_of_no_return_passed", "point_of_no_return_step", b"point_of_no_return_step", "progress_time", b"progress_time", "purged", b"purged", "rerun_impossible", b"rerun_impossible", "rerun_saga_id", b"rerun_saga_id", "saga_id", b"saga_id", "sleep_end_time", b"sleep_end_time", "state", b"state", "status", b"status", "status_json", b"status_json", "step_count", b"step_count", "succeeded_step_count", b"succeeded_step_count", "suspended", b"suspended", "trace_id", b"trace_id", "traceparent", b"traceparent", "unproven", b"unproven", "untaken_signals", b"untaken_signals", "update_time", b"update_time", "waits_for", b"waits_for", "write_count", b"write_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

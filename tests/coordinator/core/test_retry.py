@@ -474,6 +474,25 @@ def test_resolution_abandons_the_lookup_in_flight() -> None:
     )
 
 
+def test_an_early_retry_of_failed_calls_spends_no_budget() -> None:
+    """A plain `run now` would use up the budget of three seconds."""
+    play(
+        saga_of(retriable("mail", budget=retry(total_s=3))),
+        """
+        start
+          point of no return passed
+          call mail action #1
+        mail UNAVAILABLE
+          mail action waits until 2s
+        [1.5s] run now failed calls
+        [1.5s] wake
+          call mail action #2
+        [2s] mail UNAVAILABLE
+          mail action waits until 4s
+        """,
+    )
+
+
 def test_run_now_skips_backoff_and_refuses_an_ended_saga() -> None:
     """L1."""
     play(

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import httpx
 
-from amends import CompensationFailed, ParticipantServer, Rejected, Retry, Saga, current_step, method
+from amends import CompensationFailed, ParticipantServer, Rejected, Retry, Saga, TryLater, current_step, method
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.v1.saga_service_pb2 import CommitSagaRequest, OpenSagaRequest
@@ -41,8 +41,11 @@ class FlakyVault(Vault):
 
     def __init__(self):
         self.undone = []
+        self.is_down = False
 
     async def Store(self, request, context):
+        if self.is_down:
+            raise TryLater(MARKUP)
         if request.owner == "rejected":
             raise Rejected(MARKUP)
         return await super().Store(request, context)

@@ -1,9 +1,11 @@
 """Operators' tasks in Chromium."""
 
+from datetime import timedelta
+
 import pytest
 from playwright.async_api import expect
 
-from amends import Saga
+from amends import Retry, Saga
 from amends.v1.operator_service_pb2 import TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.sdk.console.site import MARKUP, Forget, Note, submit, waiting
@@ -79,6 +81,39 @@ async def test_only_an_operator_marks_an_unproven_saga_as_checked(page, site):
     await page.goto("/")
     await page.get_by_role("link", name="1 unproven").click()
     await expect(page.locator("tbody .id")).to_have_text(["u2"])
+
+
+async def test_one_retry_now_ends_an_outage_and_a_viewer_cannot_send_it(page, site, monkeypatch):
+    monkeypatch.setattr("amends_coordinator.engine.waits.NOTICEABLE_US", 0)
+    hour = timedelta(hours=1)
+    paying = Saga("paying", input=Note, timeout=24 * hour)
+    paying.pivot("pay", Store(owner="ada"), retry=Retry(initial_delay=hour, maximum_delay=hour, total_timeout=9 * hour))
+    site.vault.is_down = True
+    handles = [await site.sagas.start(paying, Note([]), saga_id=f"p{number}") for number in range(3)]
+
+    await sign_in(page, site, "operator", "/sagas/p0")
+    await follow(page, "Retry now")
+    await confirm(page, "Retry now")
+    await expect(page.get_by_role("row", name="Action #3")).to_be_visible()
+    await shows_markup_as_text(page)
+
+    async with site.http("viewer") as viewer:
+        for path in ("/", "/sagas/p0", "/sagas?definition=paying"):
+            text = (await viewer.get(path)).text
+            assert "failing" in text.lower()
+            assert ">Retry now<" not in text
+        for path in ("/sagas/p0/run-now", "/retries/new?definition=paying"):
+            assert (await submit(viewer, path, reason="x", rate=1)).status_code == 403
+
+    site.vault.is_down = False
+    await page.goto("/")
+    await follow(page, "Retry now")
+    await expect(page.locator("h1")).to_have_text("Retry 3 sagas now?")
+    await confirm(page, "Retry now")
+
+    await expect(page.get_by_text("3 of 3")).to_be_visible()
+    for handle in handles:
+        await handle.result()
 
 
 @pytest.mark.exhaustive

@@ -129,6 +129,7 @@ async def test_bad_urls_get_an_explanation(site):
             (f"/sagas?since={MARKUP}", 400, "Invalid since"),
             ("/sagas?page=x", 400, "page_token"),
             ("/dead-letters/retry?partcipant=x", 400, "Unknown filter"),
+            ("/retries/new?failing_methd=x", 400, "Unknown filter"),
             ("/?period=x", 400, "must be one of"),
             (RETRY, 404, "not open"),
             ("/nothing", 404, "no such page"),

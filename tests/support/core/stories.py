@@ -139,8 +139,8 @@ def _abort(saga: Saga, now_s: float) -> tuple[Saga, list[str]]:
 
 
 def _command(saga: Saga, text: str, now_s: float) -> Command | None:
-    if text == "run now":
-        return RunNow(at=at(now_s))
+    if text in ("run now", "run now failed calls"):
+        return RunNow(at=at(now_s), failed_calls_only=text != "run now")
     if text == "terminate":
         return Terminate(at=at(now_s), reason="enough")
     if " report " in text:

@@ -18,7 +18,7 @@ from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.locks import Lock, LockId
 from amends_coordinator.core.model.plan import CHILD_PREFIX
-from amends_coordinator.grpc_api.activity import activity
+from amends_coordinator.grpc_api.activity import activity, last_error
 from amends_coordinator.grpc_api.given_up import given_up_ids
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, explain_wait, write_summary
 from amends_coordinator.grpc_api.reflection.unreadable_payloads import show_as_bytes
@@ -170,7 +170,8 @@ async def saga_page(
                 doubtful_count += 1
             if is_wanted:
                 steps_done = batch.steps_done.get(stored.saga.id, frozenset())
-                known = Saga(given_up=given_up, activity=activity(stored.saga, open_intents.get(stored.saga.id, ())))
+                calls = open_intents.get(stored.saga.id, ())
+                known = Saga(given_up=given_up, activity=activity(stored.saga, calls), last_error=last_error(calls))
                 page_bytes += await _add_summary(page, stored, definitions, steps_done, waits, known=known)
             if page_bytes >= PAGE_LIMIT_BYTES or len(page.sagas) == query.size:
                 ends_early = True
@@ -208,6 +209,7 @@ async def _add_summary(
     write_summary(message, stored, definition, steps_done=steps_done)
     message.given_up = known.given_up
     message.activity = known.activity
+    message.last_error = known.last_error
     message.rerun_impossible = is_rerun_impossible
     explain_wait(message, stored, waits)
     show_as_bytes(message, definition)

@@ -145,7 +145,7 @@ class OperatorService:
         saga_id = checks.saga_id("saga_id", request.saga_id)
         actor = command_actor(checks, request, context, reason_required=False)
         checks.raise_if_any()
-        stored = await self._commands.run_now(saga_id, actor)
+        stored = await self._commands.run_now(saga_id, actor, failed_calls_only=request.failed_calls_only)
         return pb.RunSagaNowResponse(saga=await self._required_message(saga_id, stored))
 
     async def TerminateSaga(self, request: pb.TerminateSagaRequest, context: Context) -> pb.TerminateSagaResponse:

@@ -6,8 +6,10 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING
 
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.duration_pb2 import Duration
 
+from amends._shared.function_names import read_function_names
 from amends._shared.metadata import SAGA_ID
 from amends._shared.threads import to_thread
 from amends.v1 import registry_service_pb2 as pb
@@ -105,7 +107,7 @@ class RegistryService:
         checks.raise_if_any()
         await self._registry.refresh()
         rest = [announced for announced in self._registry.participants() if announced.participant.name > after]
-        page = fitting_page(map(participant_message, rest[:size]))
+        page = fitting_page(map(_listed_participant, rest[:size]))
         token = encoded_token(page[-1].name) if len(rest) > len(page) else ""
         return pb.ListParticipantsResponse(participants=page, next_page_token=token)
 
@@ -221,3 +223,9 @@ def _undescribed(request: pb.RegisterParticipantRequest, error: UndescribedServi
         for index, service in enumerate(request.services)
         if service in error.services
     ]
+
+
+def _listed_participant(announced: Announced) -> pb.Participant:
+    message = participant_message(announced)
+    message.function_names.update(read_function_names(FileDescriptorSet.FromString(announced.participant.descriptors)))
+    return message

@@ -24,6 +24,7 @@ from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
+from amends_coordinator.core.retried_calls import awaits_answer, has_error, is_retried
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore
@@ -47,7 +48,7 @@ from amends_coordinator.ports.ledger import (
 from amends_coordinator.ports.ledger.defaults import ANONYMOUS, DefaultVersion, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from amends_coordinator.ports.ledger.expiry import Child, ExpiredPage, expired_page
-from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE, FailedCalls, awaits_answer, has_error, is_retried
+from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE, FailedCalls
 from amends_coordinator.ports.ledger.filters import NO_STEP
 from amends_coordinator.ports.ledger.function_failures import OPEN_STATES, FailingSaga, as_failing
 from amends_coordinator.ports.ledger.queues import QueueName, QueueSize, Retries

@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.states import PENDING, Direction
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -20,9 +18,6 @@ if TYPE_CHECKING:
 
 SAMPLE_SIZE = 8
 """The ledger returns at most this many failed calls of a method, or open intents of a saga."""
-
-LOOKUP_ANSWERS = ("NOT_FOUND", "OK")
-"""A lookup that is still pending after one of these status codes only waits for its step's `settle_delay`."""
 
 
 class FailedCalls(NamedTuple):
@@ -33,17 +28,3 @@ class FailedCalls(NamedTuple):
 
     saga_count: int
     oldest: Sequence[Intent]
-
-
-def awaits_answer(call: Intent) -> bool:
-    is_answered = call.direction is Direction.LOOKUP and call.last_code in LOOKUP_ANSWERS
-    return call.state is PENDING and not call.by_client and not is_answered
-
-
-def has_error(call: Intent) -> bool:
-    """A poll step clears both fields when its method answers. A handler that polls with `TryLater` leaves them set."""
-    return bool(call.last_error or call.last_code) and not call.is_polling
-
-
-def is_retried(call: Intent) -> bool:
-    return awaits_answer(call) and has_error(call)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from amends._console.forms import confirm, retry_request
+from amends._console.forms import confirm, read_rate, retry_request
+from amends._console.pages.registry import participant_facts
 from amends._console.visit import Visit
 from amends._operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, Job, OutdatedCoordinatorError, reason_left_out
 from amends._operator.errors import CommandError
@@ -31,7 +32,10 @@ async def dead_letter_list(visit: Visit) -> Response:
     request = await _filters(visit)
     request.page_token = visit.query.get("page", "")
     page = await visit.api.call(visit.api.operator.ListDeadLetters, request)
-    return visit.render("dead_letters", page=page, groups=by_cause(page.groups), shown=SHOWN_GROUPS)
+    _, names = await participant_facts(visit)
+    return visit.render(
+        "dead_letters", page=page, groups=by_cause(page.groups), shown=SHOWN_GROUPS, function_names=names
+    )
 
 
 async def bulk(visit: Visit, *, verb: str) -> Response:
@@ -52,11 +56,9 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
             # No claimed actor: it would replace the signed-in user as the call's `resolved_by`.
             command = ResolveDeadLetterRequest(reason=reason, resolution=resolution)
 
+        run = BulkRun(visit.api, command, rate_per_s=read_rate(visit))
         try:
-            run = BulkRun(visit.api, command, rate_per_s=float(visit.form.get("rate", "")))
             await run.select(filters, until_us=int(until) if until.isdecimal() else 0)
-        except ValueError as error:
-            raise CommandError("The rate must be a positive number.") from error
         except OutdatedCoordinatorError as error:
             raise CommandError(str(error)) from error
 

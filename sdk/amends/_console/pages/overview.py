@@ -14,7 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from starlette.responses import Response
 
 from amends._console.pages.holds import active_holds
-from amends._console.pages.registry import offline_participants, queue_statistics
+from amends._console.pages.registry import participant_facts, queue_statistics
 from amends._console.rollbacks import recent_rollbacks
 from amends._console.search import find_sagas
 from amends._console.visit import Visit
@@ -50,12 +50,12 @@ async def overview(visit: Visit) -> Response:
         api.call(api.operator.GetSagaStatistics, request),
         api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
         find_sagas(api, stalled_request),
-        offline_participants(visit),
+        participant_facts(visit),
         active_holds(visit),
         queue_statistics(visit),
     )
     found, rollbacks = await asyncio.gather(current, recent_rollbacks(api, edges[0]))
-    statistics, letters, stalled, offline, holds, calls = found
+    statistics, letters, stalled, (offline, function_names), holds, calls = found
 
     still_since_s = time.time() - STILL_S
     rows = sorted(statistics.definitions, key=lambda row: -sum(row.committed_counts) - sum(row.compensated_counts))
@@ -71,8 +71,12 @@ async def overview(visit: Visit) -> Response:
         stalled=stalled,
         rollbacks=rollbacks,
         offline=offline,
+        function_names=function_names,
         holds=holds,
-        failing_methods=[(failing_heading(failing), failing) for failing in calls.failing_methods],
+        failing_methods=[
+            (failing_heading(failing, function_names.get(failing.method, "")), failing)
+            for failing in calls.failing_methods
+        ],
         failing=[queue for queue in calls.queues if queue.function_error],
         # `progress_time` is unset under a hold, or if no call waits for a slot.
         still_queues=[queue for queue in calls.queues if 0 < queue.progress_time.seconds <= still_since_s],

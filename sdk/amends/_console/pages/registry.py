@@ -56,14 +56,16 @@ async def audit_log(visit: Visit) -> Response:
     return await _page(visit, "audit", visit.api.operator.ListAuditEntries, request)
 
 
-async def offline_participants(visit: Visit) -> list[str]:
-    """Return the names of the self-registering participants that have no live instance."""
-    return [
-        participant.name
-        async for page in visit.api.pages(visit.api.registry.ListParticipants, ListParticipantsRequest())
-        for participant in page.participants
-        if not participant.instances and not participant.HasField("connection")
-    ]
+async def participant_facts(visit: Visit) -> tuple[list[str], dict[str, str]]:
+    """Return the self-registering participants that have no live instance, and all `Participant.function_names`."""
+    offline: list[str] = []
+    function_names: dict[str, str] = {}
+    async for page in visit.api.pages(visit.api.registry.ListParticipants, ListParticipantsRequest()):
+        for participant in page.participants:
+            function_names.update(participant.function_names)
+            if not participant.instances and not participant.HasField("connection"):
+                offline.append(participant.name)
+    return offline, function_names
 
 
 async def _page(visit: Visit, template: str, rpc: Any, request: Any) -> Response:

@@ -6,9 +6,8 @@ import math
 
 from starlette.responses import Response
 
-from amends._client.filters import SAGA_FILTERS
 from amends._console.forms import ACTOR, confirm
-from amends._console.pages.sagas import list_request
+from amends._console.pages.sagas import list_request, require_known_filters
 from amends._console.rollbacks import SAMPLE_SIZE
 from amends._console.visit import Visit
 from amends._operator.bulk import Job
@@ -53,9 +52,7 @@ async def rerun_one(visit: Visit) -> Response:
 
 async def rerun_matching(visit: Visit) -> Response:
     """The form shows what the filters select. The run leaves out sagas that have rolled back since."""
-    for name in visit.query:  # ignoring one would widen the run
-        if name not in SAGA_FILTERS and name not in OPTIONS:
-            raise CommandError(f"Unknown filter {name!r}.")
+    require_known_filters(visit, *OPTIONS)
     until_ns = math.inf
     if visit.submitted:
         shown_ns = visit.form.get("until", "")

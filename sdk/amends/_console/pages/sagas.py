@@ -17,7 +17,7 @@ from amends._client.filters import SAGA_FILTERS, Kind, filter_names, require_fil
 from amends._console.forms import describe_error
 from amends._console.graph import layout
 from amends._console.pages.holds import active_holds, covers
-from amends._console.pages.registry import offline_participants
+from amends._console.pages.registry import participant_facts
 from amends._console.rollbacks import may_rerun_by_filter
 from amends._console.search import find_sagas
 from amends._console.visit import Visit
@@ -32,7 +32,7 @@ from amends._operator.timeline import Timeline, timeline
 from amends._shared.child_sagas import child_calls
 from amends._shared.formats import trace_id_of
 from amends._shared.inputs import clean
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._shared.saga_functions import LAUNCH_STEP, signal_of
 from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, RerunSagaRequest
@@ -41,6 +41,7 @@ from amends.v1.saga_pb2 import Intent, Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest, ListSagasResponse
 
 PAGE_SIZE = 25
+MAX_COUNT = 500
 CALLS_PER_PAGE = 50
 OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
 MAX_CHILDREN = 10
@@ -63,7 +64,7 @@ async def saga_list(visit: Visit) -> Response:
         page = await find_sagas(visit.api, request)
     except (CommandError, InvalidRequestError) as error:
         _, message = describe_error(error)
-        return render(400, page=ListSagasResponse(), error=message, pinned={})
+        return render(400, page=ListSagasResponse(), error=message, pinned={}, count=None)
     require_filtered(request, page)
 
     # A page token is tied to its filters, so later pages need "2h" as an absolute time.
@@ -72,7 +73,25 @@ async def saga_list(visit: Visit) -> Response:
 
     # Another page may have sagas that can be rerun.
     may_rerun = page.next_page_token or request.page_token or any(map(may_rerun_by_filter, page.sagas))
-    return render(page=page, may_rerun=may_rerun, pinned=pinned, error="")
+    count = await _count(visit.api, request, page) if query and not request.page_token else None
+    return render(page=page, may_rerun=may_rerun, pinned=pinned, error="", count=count)
+
+
+async def _count(api: Connection, request: ListSagasRequest, page: ListSagasResponse) -> tuple[int, bool]:
+    """Return how many sagas match, given the first page, and whether there may be more. The API has no count."""
+    if not page.next_page_token:
+        return len(page.sagas), False
+    request.page_token = page.next_page_token
+    request.page_size = MAX_COUNT - len(page.sagas)
+    rest = await api.call(api.sagas.ListSagas, request)
+    return len(page.sagas) + len(rest.sagas), bool(rest.next_page_token)
+
+
+def require_known_filters(visit: Visit, *options: str) -> None:
+    """Ignoring a misspelled filter would widen a bulk command."""
+    for name in visit.query:
+        if name not in SAGA_FILTERS and name not in options:
+            raise CommandError(f"Unknown filter {name!r}.")
 
 
 def list_request(visit: Visit) -> ListSagasRequest:
@@ -98,9 +117,9 @@ async def saga_detail(visit: Visit) -> Response:
     audit = await api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id))
     summary, calls = _shown_calls(visit, saga, Details(await encoder.signal_values(saga), audit.audit_entries))
     now = time.time_ns() // 1_000
-    texts, offline, holds, nested = await asyncio.gather(
+    texts, (offline, function_names), holds, nested = await asyncio.gather(
         encoder.texts(saga, [*summary.intents, *summary.letters]),
-        offline_participants(visit),
+        participant_facts(visit),
         active_holds(visit),
         nested_children(api, saga, summary, now),
     )
@@ -119,11 +138,16 @@ async def saga_detail(visit: Visit) -> Response:
         texts=texts,
         audit=audit,
         offline=offline,
+        function_names=function_names,
+        undo_names={call.step: function_names[call.method] for call in saga.intents if call.method in function_names},
         pending=pending,
         # The page lists only the first few, so the blocked children come first.
         children=sorted(filter(awaits_child, saga.intents), key=lambda intent: not intent.last_error),
         holds=[hold for hold in holds if any(covers(hold, saga, intent) for intent in pending)],
         signals=[step.name for step in definition.steps if form_of(step) is Form.SIGNAL and step.name not in settled],
+        awaited_signals={
+            signal_of(wait.step) or wait.step for wait in saga.intents if wait.state == Intent.STATE_WAITING
+        },
         summary=summary,
         calls=calls,
         trace_id=trace_id_of(saga),

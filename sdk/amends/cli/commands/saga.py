@@ -14,8 +14,10 @@ from amends._operator.errors import USAGE, CommandError
 from amends._operator.filters import read_headers, read_labels, read_timeout
 from amends._operator.labels import is_sleep
 from amends._operator.payloads import SagaEncoder, dump_json, pack_payload, payload_json, pool_of, read_payload
+from amends._operator.retries import RETRY_RATE_PER_S, BulkRetry
 from amends._shared.formats import cut, instant
 from amends._shared.payloads.rules import BOX, payload_form
+from amends.cli.bulk import IdOrFilters, Rate, apply_and_report, require_id_or_filters
 from amends.cli.commands.purge import purge
 from amends.cli.commands.rerun import rerun
 from amends.cli.commands.watch import follow_saga, run_until_interrupted, watch
@@ -310,11 +312,43 @@ def _complete_signal(address: str, request: SignalSagaRequest, payload: str | No
 
 
 @saga_commands.command()
-def run_now(saga_id: SagaId, reason: Reason = "", coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
-    """Run a saga's scheduled retries immediately. A sleep keeps its end."""
+@with_filters
+def run_now(
+    filters: ListSagasRequest,
+    *,
+    context: typer.Context,
+    saga_id: IdOrFilters = None,
+    reason: Reason = "",
+    rate: Rate = RETRY_RATE_PER_S,
+    coordinator: Coordinator = DEFAULT_COORDINATOR,
+) -> None:
+    """Run scheduled retries immediately. A sleep or a wait for a signal keeps its end.
+
+    With an id, the saga's polls run early too, and each attempt counts against its call's retry budget.
+
+    Filters, such as --failing-method, select unfinished sagas, newest first. Only their failing calls run, each with a
+    fresh budget. One saga goes first, and each success lets one more run at the same time, up to 32. The command stops
+    if three in a row fail again or have no outcome within 30 s, and exits with 1 if any did.
+    """
+    require_id_or_filters(context, saga_id, filters)
+    request = RunSagaNowRequest(saga_id=saga_id or "", reason=reason, claimed_actor=login_name())
+    if saga_id is not None:
+        _run_one_now(coordinator, request)
+        return
+
+    async def retry_matching() -> int:
+        async with connect(coordinator) as api:
+            run = BulkRetry(api, request, rate_per_s=rate)
+            await run.select(filters)
+            await apply_and_report(run, noun="sagas", applied="recovered", skipped="skipped", refused="still failing")
+        return 1 if run.progress.refused else 0
+
+    raise typer.Exit(asyncio.run(retry_matching()))
+
+
+def _run_one_now(coordinator: str, request: RunSagaNowRequest) -> None:
     # The saga is read first, because the command's response has no intents.
-    before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id)).saga
-    request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=login_name())
+    before = call(coordinator, lambda api: api.sagas.GetSaga, GetSagaRequest(saga_id=request.saga_id)).saga
     saga = call(coordinator, lambda api: api.operator.RunSagaNow, request).saga
 
     waiter = next((intent for intent in before.intents if intent.waits_for), before)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
@@ -15,10 +15,11 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
 from amends._definition.descriptors import unknown_methods
-from amends._definition.functions import FunctionStep, MethodStep
+from amends._definition.functions import COMPENSATE, FunctionStep, MethodStep
 from amends._definition.saga_functions import SagaFunction
 from amends._definition.services import Service
 from amends._inference import database_writes
+from amends._shared.function_names import write_function_names
 from amends._shared.grpc_handlers import Register, generic_handlers
 from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
 from amends.participant.errors import InvalidParticipantError
@@ -31,6 +32,7 @@ class ServedService:
     descriptor: ServiceDescriptor
     handlers: grpc.GenericRpcHandler
     saga_functions: tuple[SagaFunction[Any, Any], ...] = ()
+    steps: Sequence[FunctionStep[Any, Any]] = ()
 
     @property
     def name(self) -> str:
@@ -89,7 +91,9 @@ def function_services(services: Iterable[Service], servicer: object = None) -> l
     """Return services with a servicer's handlers. To only describe them, leave it out: it may need a database."""
     handlers = ServiceHandler("", {}) if servicer is None else service_handler(servicer)
     return [
-        ServedService(descriptor=descriptor, handlers=handlers, saga_functions=service.saga_functions)
+        ServedService(
+            descriptor=descriptor, handlers=handlers, saga_functions=service.saga_functions, steps=service.steps
+        )
         for service in services
         for descriptor in service.descriptors
     ]
@@ -100,9 +104,20 @@ def saga_functions_of(services: Iterable[ServedService]) -> list[SagaFunction[An
     return list(dict.fromkeys(function for service in services for function in service.saga_functions))
 
 
-def descriptors_of(services: Iterable[ServedService]) -> descriptor_pb2.FileDescriptorSet:
+def descriptors_of(services: Collection[ServedService]) -> descriptor_pb2.FileDescriptorSet:
     """Return the services' files and their imports, dependencies first."""
-    return files_of(service.descriptor for service in services)
+    files = files_of(service.descriptor for service in services)
+    names = {
+        f"{service.name}/{COMPENSATE}{rpc}": name
+        for service in services
+        for step in service.steps
+        if (name := getattr(step.compensation_function, "__name__", ""))
+        .strip("_")
+        .isidentifier()  # not a lambda or `_`
+        for rpc in step.rpcs
+    }
+    write_function_names(files, names)
+    return files
 
 
 def files_of(services: Iterable[ServiceDescriptor]) -> descriptor_pb2.FileDescriptorSet:

@@ -10,10 +10,11 @@ from sqlalchemy import and_, bindparam, func, or_, select, union_all
 
 from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import Direction, IntentState
+from amends_coordinator.core.retried_calls import LOOKUP_ANSWERS
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.read.queues import QUEUE_NAME, due_next, is_polling
-from amends_coordinator.ports.ledger.failed_calls import LOOKUP_ANSWERS, SAMPLE_SIZE, FailedCalls
+from amends_coordinator.ports.ledger.failed_calls import SAMPLE_SIZE, FailedCalls
 from amends_coordinator.ports.ledger.function_failures import OPEN_STATES
 from amends_coordinator.ports.ledger.waiting import WaitKind, WaitReason
 
