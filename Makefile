@@ -295,6 +295,10 @@ grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/
 .PHONY: nats-server
 nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
 
+.PHONY: trace-picture
+trace-picture: $(VENV)/.ready ## Redraw the README's picture of a rollback (needs Chromium and Jaeger 1's jaeger-all-in-one)
+	@$(RUN)/python -m tools.trace_picture
+
 .PHONY: jaeger
 jaeger: .tools/bin/jaeger ## Build the Jaeger that its test and trace-demo ARGS=--jaeger use (needs Go; ten minutes)
 

@@ -1,5 +1,5 @@
 # An OpenTelemetry Collector that receives OTLP, forwards traces to Jaeger and exposes metrics to Prometheus.
-# It also counts and times sagas from their spans; docs/guides/tracing.md has the queries.
+# It also counts and times sagas and rollbacks from their spans; docs/guides/tracing.md has the queries.
 # On coordinators, set AMENDS_OTLP_ENDPOINT=http://collector:4317
 #
 # The Jaeger binary can also run this file. For Tempo or a hosted backend, change the endpoint of the
@@ -27,6 +27,12 @@ processors:
       span:
         - attributes["amends.saga.state"] == nil
         - attributes["amends.saga.state"] == "COMPENSATING"
+  # Keeps one span per finished rollback. Coordinators export them with AMENDS_TRACE_STEP_NAMES=true.
+  filter/rollbacks:
+    error_mode: ignore
+    traces:
+      span:
+        - attributes["amends.rollback.state"] != "COMPENSATED"
 
 connectors:
   spanmetrics:
@@ -36,10 +42,17 @@ connectors:
       - name: amends.saga.definition
       - name: amends.saga.state
     exclude_dimensions: [span.kind, status.code]
-    histogram:
+    histogram: &durations
       unit: s
       explicit:
         buckets: [10ms, 50ms, 100ms, 250ms, 500ms, 1s, 2500ms, 5s, 10s, 30s, 1m, 5m, 30m, 1h, 6h, 24h]
+  spanmetrics/rollbacks:
+    namespace: amends.rollbacks
+    metrics_flush_interval: 15s
+    dimensions:
+      - name: amends.saga.definition
+    exclude_dimensions: [span.name, span.kind, status.code]
+    histogram: *durations
 
 exporters:
   # `job` is the resource's service.name, `instance` its service.instance.id (AMENDS_NODE_NAME, else the host's name).
@@ -61,7 +74,11 @@ service:
       receivers: [otlp]
       processors: [memory_limiter, filter/outcomes]
       exporters: [spanmetrics]
+    traces/rollbacks:
+      receivers: [otlp]
+      processors: [memory_limiter, filter/rollbacks]
+      exporters: [spanmetrics/rollbacks]
     metrics:
-      receivers: [otlp, spanmetrics]
+      receivers: [otlp, spanmetrics, spanmetrics/rollbacks]
       processors: [memory_limiter, batch]
       exporters: [prometheus]

@@ -227,6 +227,11 @@ class Settings(BaseSettings):
     trace_slow_s: Seconds = 30.0
     """A saga that takes longer than this many seconds is exported even if it was not sampled."""
 
+    trace_step_names: bool = False
+    """Name spans after their steps, such as `undo reserve`, and add spans for rollbacks and for waits before retries.
+    `amends dev` turns it on by default.
+    """
+
     metrics_interval_s: Seconds = 10.0
     """Seconds between metric exports and gauge refreshes. Overrides `OTEL_METRIC_EXPORT_INTERVAL`."""
 
@@ -307,8 +312,13 @@ class Settings(BaseSettings):
 
     def telemetry(self) -> TelemetryConfig:
         """Combine these settings with the `OTEL_*` variables."""
-        used = {"otlp_endpoint", "host", "prometheus_port", "trace_ratio", "trace_slow_s", "metrics_interval_s"}
-        return TelemetryConfig(self._otel_variables(), explicit=self.model_fields_set, **self.model_dump(include=used))
+        used = {"otlp_endpoint", "trace_ratio", "trace_slow_s", "trace_step_names", "metrics_interval_s"}
+        return TelemetryConfig(
+            self._otel_variables(),
+            explicit=self.model_fields_set,
+            prometheus_address=(self.host, self.prometheus_port),
+            **self.model_dump(include=used),
+        )
 
     def _otel_variables(self) -> Mapping[str, str]:
         return os.environ

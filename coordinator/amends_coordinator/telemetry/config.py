@@ -55,6 +55,7 @@ class TelemetryConfig:
     Args:
         environ: the process environment.
         explicit: names of the settings that the operator set. Only these override an `OTEL_*` variable.
+        prometheus_address: the settings `host` and `prometheus_port`.
 
     The other arguments are the settings of the same names.
     """
@@ -65,12 +66,13 @@ class TelemetryConfig:
         *,
         explicit: Collection[str],
         otlp_endpoint: str,
-        host: str,
-        prometheus_port: int,
+        prometheus_address: tuple[str, int],
         trace_ratio: float,
         trace_slow_s: float,
+        trace_step_names: bool,
         metrics_interval_s: float,
     ) -> None:
+        host, self.prometheus_port = prometheus_address
         self._environ = {name: clean(value) for name, value in environ.items() if clean(value)}
         self._endpoint = otlp_endpoint if "otlp_endpoint" in explicit else None
         self.warnings: dict[str, str] = {}
@@ -81,19 +83,19 @@ class TelemetryConfig:
         metrics = self._choices("OTEL_METRICS_EXPORTER", "otlp", "console", "prometheus")
         if self._choice("OTEL_SDK_DISABLED", "true", "false") == "true":
             traces = metrics = {"none"}
-            prometheus_port = 0
+            self.prometheus_port = 0
         self.otlp_traces = self._target("TRACES", traces)
         self.console_traces = "console" in traces
         self.otlp_metrics = self._target("METRICS", metrics)
         self.console_metrics = "console" in metrics
         self.prometheus_host = host.strip("[]")
-        self.prometheus_port = prometheus_port
         if "prometheus" in metrics and "prometheus_port" not in explicit:
             self.prometheus_host = self._environ.get("OTEL_EXPORTER_PROMETHEUS_HOST", self.prometheus_host)
             self.prometheus_port = int(self._number("OTEL_EXPORTER_PROMETHEUS_PORT", 9_464, high=65_535))
         self.traces_enabled = self.otlp_traces is not None or self.console_traces
         self.enabled = bool(self.traces_enabled or self.otlp_metrics or self.console_metrics or self.prometheus_port)
 
+        self.step_names = trace_step_names
         self.ratio = trace_ratio
         self.parent_based = True
         self.keep_failed = True

@@ -19,9 +19,8 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from hashlib import blake2b
 from itertools import dropwhile
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING
 
 from opentelemetry.attributes import BoundedAttributes
 from opentelemetry.sdk.trace import Event, ReadableSpan, SpanLimits
@@ -42,6 +41,8 @@ from amends_coordinator.ports.ledger.filters import SagaFilter, Span
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.config import sampling_of
 from amends_coordinator.telemetry.runs import began_run
+from amends_coordinator.telemetry.span_data import Attributes, EventData, SpanData, content_id
+from amends_coordinator.telemetry.step_names import with_step_names
 from amends_coordinator.telemetry.step_spans import has_step_span, step_span_name
 
 if TYPE_CHECKING:
@@ -71,25 +72,6 @@ _MAY_RETRY = frozenset({IntentState.PENDING, IntentState.WAITING, IntentState.PA
 _HANDLER_EXCEPTION = re.compile(r".*? raised (\w+).*; see the participant's log$")
 _EFFECT_EXCEPTION = re.compile(r"(\w+)(: |$)")
 
-_Attributes: TypeAlias = dict[str, str | int | bool]
-
-
-class _Event(NamedTuple):
-    name: str
-    time: Instant
-    attributes: _Attributes
-
-
-class _SpanData(NamedTuple):
-    name: str
-    span_id: str
-    start_time: Instant
-    end_time: Instant
-    attributes: _Attributes
-    events: list[_Event]
-    error: str | None
-    kind: SpanKind = SpanKind.INTERNAL
-
 
 class SagaTraces:
     """Samples sagas and passes their spans to a span processor."""
@@ -99,6 +81,7 @@ class SagaTraces:
         self._resource = resource
         self._sampling = sampling_of(config)
         self._limits = SpanLimits()
+        self._has_step_names = config.step_names
         timeout_s = 0 if config.otlp_traces is None else config.otlp_traces.timeout_s
         self._queued_us = round((config.span_delay_ms / 1e3 + timeout_s + REPLAY_MARGIN_S) * 1e6)
 
@@ -158,8 +141,8 @@ class SagaTraces:
             spans = (span for span in _all_spans(saga) if span.end_time <= (window.latest or 0))
             self._export(saga, trace, spans)
 
-    def _export(self, saga: Saga, trace: Trace, spans: Iterable[_SpanData]) -> None:
-        spans = list(spans)
+    def _export(self, saga: Saga, trace: Trace, spans: Iterable[SpanData]) -> None:
+        spans = list(with_step_names(saga, spans) if self._has_step_names else spans)
         if not spans:
             return
 
@@ -175,14 +158,14 @@ class SagaTraces:
             flags = TraceFlags(TraceFlags.SAMPLED)
             return SpanContext(int(trace.trace_id, 16), int(span_id, 16), remote, flags, state)
 
-        def event(data: _Event) -> Event:
+        def event(data: EventData) -> Event:
             attributes = BoundedAttributes(
                 limits.max_event_attributes, data.attributes, max_value_len=limits.max_attribute_length
             )
             return Event(data.name, attributes, data.time * 1_000)
 
         for span in spans:
-            parent_id = trace.parent_span_id if span.span_id == root_id else root_id
+            parent_id = trace.parent_span_id if span.span_id == root_id else span.parent_id or root_id
             parent = context(parent_id) if parent_id else None
             links = list[Link]()
             if (caller := _caller(saga, span)) is not None:
@@ -209,7 +192,7 @@ class SagaTraces:
             self._processor.on_end(readable)
 
 
-def _caller(saga: Saga, span: _SpanData) -> SpanContext | None:
+def _caller(saga: Saga, span: SpanData) -> SpanContext | None:
     """Return the span in which a client added the step of `span`, if there was one."""
     step = span.attributes.get(names.TRACE_STEP)
     if not step or not isinstance(saga.plan, ClientPlan):
@@ -221,14 +204,14 @@ def _caller(saga: Saga, span: _SpanData) -> SpanContext | None:
     return SpanContext(int(trace_id, 16), int(span_id, 16), True, TraceFlags(int(flags, 16) & SAMPLED))
 
 
-def _is_parent(caller: SpanContext, span: _SpanData, trace: Trace) -> bool:
+def _is_parent(caller: SpanContext, span: SpanData, trace: Trace) -> bool:
     """An action nests under its caller, unless that span is in another trace, unrecorded or the saga's own parent."""
     is_action = span.attributes.get(names.TRACE_DIRECTION) == Direction.ACTION.value.lower()
     is_recorded = caller.trace_flags.sampled and caller.trace_id == int(trace.trace_id, 16)
     return is_action and is_recorded and f"{caller.span_id:016x}" != trace.parent_span_id
 
 
-def _all_spans(saga: Saga, before: Saga | None = None) -> Iterator[_SpanData]:
+def _all_spans(saga: Saga, before: Saga | None = None) -> Iterator[SpanData]:
     was_running = before is not None and before.state not in EXPORTED_STATES
     yield from _saga_spans(saga, has_root=False, was_running=was_running)
     yield from _point_of_no_return_spans(saga)
@@ -236,7 +219,7 @@ def _all_spans(saga: Saga, before: Saga | None = None) -> Iterator[_SpanData]:
         yield from _call_spans(saga, intent)
 
 
-def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
+def _new_spans(before: Saga, decision: Decision) -> Iterator[SpanData]:
     """Yield the spans that a write has finished. Most writes need only the rows that they changed."""
     saga = decision.saga
     records = decision.records
@@ -270,7 +253,7 @@ def _new_spans(before: Saga, decision: Decision) -> Iterator[_SpanData]:
         yield from _attempt_spans(saga, intent, attempts)
 
 
-def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[_SpanData]:
+def _spans_written_in(saga: Saga, nodes: set[str], window: Span) -> Iterator[SpanData]:
     """Yield the spans that these nodes may have exported in that time."""
     spans = list(_saga_spans(saga, has_root=False, was_running=False))
     for span in spans:
@@ -298,7 +281,7 @@ def _export_time(intent: Intent, attempt: Attempt) -> Instant:
     return intent.updated_time
 
 
-def _call_spans(saga: Saga, intent: Intent) -> Iterator[_SpanData]:
+def _call_spans(saga: Saga, intent: Intent) -> Iterator[SpanData]:
     if has_step_span(saga, intent):
         yield _step_span(saga, intent)
     yield from _attempt_spans(saga, intent, _finished_attempts(saga, intent))
@@ -381,7 +364,7 @@ def _is_repaired(saga: Saga) -> bool:
     return False
 
 
-def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_SpanData]:
+def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[SpanData]:
     """Yield the saga span once it is finished, unless it `has_root` already, and the span of a later outcome.
 
     `was_running` tells that the saga had no outcome before this version.
@@ -391,7 +374,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     if not has_outcome and (has_root or not is_continued):
         return
 
-    common: _Attributes = {
+    common: Attributes = {
         names.TRACE_SAGA_ID: saga.id,
         names.TRACE_DEFINITION: saga.plan.name,
         names.TRACE_VERSION: saga.plan.version,
@@ -412,7 +395,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
     end_time = saga.ended_time or saga.updated_time
     is_brief = has_root and not saga.state.ended and len(saga.dead_letters) > FEW_DEAD_LETTERS
     events = [] if is_brief else sorted(_events(saga), key=lambda event: event.time)
-    root = _SpanData(name, saga_span_id(saga), saga.created_time, end_time, current, events, error)
+    root = SpanData(name, saga_span_id(saga), saga.created_time, end_time, current, events, error)
     if saga.state.ended and not is_continued:
         yield root
         return
@@ -428,11 +411,10 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[_S
         continued = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=later_events)
         # Adoption changes `updated_time`, which would give a replayed span a second id.
         continued = continued._replace(end_time=saga.ended_time or saga.progress_time)
-        span_id = blake2b(repr(continued).encode(), digest_size=8).hexdigest()
-        yield continued._replace(span_id=span_id)
+        yield continued._replace(span_id=content_id(continued))
 
 
-def _lock_wait_spans(saga: Saga) -> Iterator[_SpanData]:
+def _lock_wait_spans(saga: Saga) -> Iterator[SpanData]:
     """Yield the wait for locks, if there was one. No decision writes a grant, so it is exported with the saga span."""
     if saga.lock_time is not None:
         end_time = saga.lock_time
@@ -443,12 +425,12 @@ def _lock_wait_spans(saga: Saga) -> Iterator[_SpanData]:
     else:
         return
     if end_time > saga.created_time:
-        attributes: _Attributes = {names.TRACE_SAGA_ID: saga.id, names.TRACE_LOCK_NAMES: ",".join(saga.plan.lock_names)}
+        attributes: Attributes = {names.TRACE_SAGA_ID: saga.id, names.TRACE_LOCK_NAMES: ",".join(saga.plan.lock_names)}
         span_id = attempt_span_id(saga, StepName("(locks)"), Direction.ACTION, 0)
-        yield _SpanData("wait for locks", span_id, saga.created_time, end_time, attributes, [], error)
+        yield SpanData("wait for locks", span_id, saga.created_time, end_time, attributes, [], error)
 
 
-def _point_of_no_return_spans(saga: Saga) -> Iterator[_SpanData]:
+def _point_of_no_return_spans(saga: Saga) -> Iterator[SpanData]:
     """Mark a function's successful pivot, or else its first retriable step. A rejected pivot passes no such point."""
     if not isinstance(saga.plan, FunctionPlan):
         return
@@ -462,31 +444,31 @@ def _point_of_no_return_spans(saga: Saga) -> Iterator[_SpanData]:
     if is_retriable or is_known_to_have_happened(action):
         time = action.created_time if is_retriable else action.updated_time
         span_id = attempt_span_id(saga, StepName("(point of no return)"), Direction.ACTION, 0)
-        attributes: _Attributes = {names.TRACE_SAGA_ID: saga.id, names.TRACE_STEP: step}
-        yield _SpanData("point of no return", span_id, time, time, attributes, [], None)
+        attributes: Attributes = {names.TRACE_SAGA_ID: saga.id, names.TRACE_STEP: step}
+        yield SpanData("point of no return", span_id, time, time, attributes, [], None)
 
 
-def _events(saga: Saga) -> Iterator[_Event]:
+def _events(saga: Saga) -> Iterator[EventData]:
     if (failure := saga.failure) is not None:
-        cause: _Attributes = {names.TRACE_STEP: failure.step or "", names.TRACE_REASON: failure.reason}
-        yield _Event(names.EVENT_FAILURE, failure.time, cause | {names.TRACE_MESSAGE: failure.message[:TEXT_LIMIT]})
+        cause: Attributes = {names.TRACE_STEP: failure.step or "", names.TRACE_REASON: failure.reason}
+        yield EventData(names.EVENT_FAILURE, failure.time, cause | {names.TRACE_MESSAGE: failure.message[:TEXT_LIMIT]})
 
     # The id of a "continued" span hashes its events, so neither their order nor later steps may change them.
     for letter in sorted(saga.dead_letters, key=lambda letter: letter.id):
         if _runs_after_end(saga, letter.step):
             continue
-        about: _Attributes = {
+        about: Attributes = {
             names.TRACE_STEP: letter.step or "",
             names.TRACE_DIRECTION: letter.direction.value.lower() if letter.direction else "",
             names.TRACE_REASON: letter.reason.value,
         }
-        yield _Event(names.EVENT_DEAD_LETTER_OPENED, letter.opened_time, about)
+        yield EventData(names.EVENT_DEAD_LETTER_OPENED, letter.opened_time, about)
         if letter.closed_time is not None:
-            yield _Event(names.EVENT_DEAD_LETTER_CLOSED, letter.closed_time, about)
+            yield EventData(names.EVENT_DEAD_LETTER_CLOSED, letter.closed_time, about)
 
 
-def _step_span(saga: Saga, action: Intent) -> _SpanData:
-    attributes: _Attributes = {
+def _step_span(saga: Saga, action: Intent) -> SpanData:
+    attributes: Attributes = {
         names.TRACE_SAGA_ID: saga.id,
         names.TRACE_STEP: action.step,
         names.TRACE_STEP_STATE: action.state.value.lower(),
@@ -494,7 +476,7 @@ def _step_span(saga: Saga, action: Intent) -> _SpanData:
     error = action.last_error[:TEXT_LIMIT] if action.state in (IntentState.FAILED, IntentState.REJECTED) else None
     span_id = attempt_span_id(saga, action.step, action.direction, 0)
     name = step_span_name(saga, action)
-    return _SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
+    return SpanData(name, span_id, action.created_time, action.updated_time, attributes, [], error)
 
 
 def _error_message(saga: Saga, intent: Intent, attempt: Attempt) -> str:
@@ -509,13 +491,13 @@ def _error_message(saga: Saga, intent: Intent, attempt: Attempt) -> str:
     return next((letter.last_error for letter in letters), fallback)
 
 
-def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> Iterator[_SpanData]:
+def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> Iterator[SpanData]:
     for attempt in attempts:
         outcome = attempt.outcome or Outcome.UNKNOWN
         # A launch succeeds once it reaches its worker, so only its `reason` shows that the run failed.
         run_error = attempt.reason if began_run(intent, attempt) else ""
         benign_outcome = BENIGN_OUTCOMES.get(attempt.reason)
-        attributes: _Attributes = {
+        attributes: Attributes = {
             names.RPC_SYSTEM: names.GRPC,
             names.RPC_METHOD: intent.method,
             names.TRACE_SAGA_ID: saga.id,
@@ -543,13 +525,13 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
             if not attempt.status_code and message.startswith(ORPHANED_MESSAGE):
                 error = INTERRUPTED
 
-        events: list[_Event] = []
+        events: list[EventData] = []
         if message:
-            events.append(_Event(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]}))
+            events.append(EventData(names.EVENT_ERROR, end_time, {names.TRACE_MESSAGE: message[:TEXT_LIMIT]}))
         exception_pattern = _EFFECT_EXCEPTION if intent.by_client else _HANDLER_EXCEPTION
         raised = exception_pattern.match(message)
         if raised and (run_error or outcome is Outcome.UNKNOWN):  # its own process may have no OpenTelemetry SDK
-            events.append(_Event(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
+            events.append(EventData(EXCEPTION_EVENT, end_time, {EXCEPTION_TYPE: raised[1]}))
 
         span_id = attempt_span_id(saga, intent.step, intent.direction, attempt.number)
         name = intent.method
@@ -560,4 +542,4 @@ def _attempt_spans(saga: Saga, intent: Intent, attempts: Iterable[Attempt]) -> I
             attributes = {key: value for key, value in attributes.items() if not key.startswith("rpc.")}
         else:  # The ledger stores no addresses. The convention asks for a name of the group of instances.
             attributes[names.SERVER_ADDRESS] = attributes.get(names.TRACE_PARTICIPANT, intent.method.partition("/")[0])
-        yield _SpanData(name, span_id, attempt.start_time, end_time, attributes, events, error, kind)
+        yield SpanData(name, span_id, attempt.start_time, end_time, attributes, events, error, kind)

@@ -8,6 +8,7 @@ import os
 import shutil
 from collections import Counter
 from contextlib import asynccontextmanager
+from statistics import mean
 from typing import TYPE_CHECKING, Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
     from pathlib import Path
 
+    from amends.v1.saga_pb2 import Saga
     from tests.coordinator.telemetry.scrape import Samples
     from tests.support.scenarios.raw import Seen
 
@@ -129,7 +131,7 @@ def outcomes(page: Samples, series: str, definition: str, outcome: str) -> Count
     return counts
 
 
-async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) -> None:
+async def test_span_metrics_agree_with_the_ended_sagas_and_their_rollbacks(tmp_path: Path) -> None:
     """Commits, a rollback, a failed repair, a clean restart and a successful repair."""
 
     async def repair(letter: str) -> None:
@@ -139,7 +141,9 @@ async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) 
 
     expected = {"committed": 2, "compensated": 2, "compensation_failed": 2}
     async with backend(tmp_path) as ports, raw_steps() as participant:
-        async with in_process_coordinator(tmp_path, **exporting(ports, node_name="first")) as coordinator:
+        async with in_process_coordinator(
+            tmp_path, **exporting(ports, node_name="first", trace_step_names=True)
+        ) as coordinator:
             await coordinator.announce("steps", participant.address)
             await run(coordinator, "committed")
             participant.plan["b/action"] = [NO]
@@ -148,11 +152,14 @@ async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) 
             await run(coordinator, "stuck")
             await repair("compensation/1")
 
-        async with in_process_coordinator(tmp_path, **exporting(ports, node_name="second")) as coordinator:
+        async with in_process_coordinator(
+            tmp_path, **exporting(ports, node_name="second", trace_step_names=True)
+        ) as coordinator:
             await coordinator.announce("steps", participant.address)
             participant.plan = {"a/compensation": [Reply()]}
             await repair("compensation/2")
             await run(coordinator, "last")  # a repeated span would be counted before this one
+            compensated = [await coordinator.client.get(saga_id) for saga_id in ("compensated", "stuck")]
 
         counted = spanned = Counter[tuple[str, str]]()
         async with asyncio.timeout(60):
@@ -165,6 +172,10 @@ async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) 
                 spanned = outcomes(page, "amends_spans_calls_total", "amends_saga_definition", "amends_saga_state")
 
         assert spanned == counted == Counter({(DEFINITION, name): count for name, count in expected.items()})
+        async with asyncio.timeout(60):
+            while total(page, "amends_rollbacks_duration_seconds_count") < len(compensated):
+                await pause()
+                page = await scrape(ports["metrics"])
         stored = [await trace_at(ports["query"], each, span_count=0) for each, _ in map(ids_sent, participant.seen)]
         assert all(len({span["spanID"] for span in spans}) == len(spans) for spans in stored)
 
@@ -172,6 +183,19 @@ async def test_span_metrics_agree_with_the_count_of_ended_sagas(tmp_path: Path) 
         for query in blocks(DOCS / "guides" / "tracing.md", "promql"):
             report = await evaluate(tmp_path, as_series(page, "0+{:f}x40"), [f"{query} > 0"])
             assert f'amends_saga_definition="{DEFINITION}"' in report, query
+        await assert_rollback_query_gives_the_mean(tmp_path, page, compensated)
+
+
+async def assert_rollback_query_gives_the_mean(folder: Path, page: Samples, compensated: list[Saga]) -> None:
+    *_, rollback_query = blocks(DOCS / "guides" / "tracing.md", "promql")
+    durations = [saga.end_time.ToDatetime() - saga.failure.failure_time.ToDatetime() for saga in compensated]
+    mean_s = mean(duration.total_seconds() for duration in durations)
+    report = await evaluate(folder, as_series(page, "0+{:f}x40"), [f"abs(({rollback_query}) - {mean_s}) < 1e-5"])
+    assert f'amends_saga_definition="{DEFINITION}"' in report
+
+
+def total(page: Samples, series: str) -> float:
+    return sum(value for (name, _), value in page.items() if name == series)
 
 
 def tag(span: dict[str, Any], key: str) -> Any:

@@ -129,13 +129,11 @@ def test_readme_is_short():
     assert len(README.read_text("utf-8").split()) < 1000
 
 
-def test_readme_quotes_the_tutorials_annotation_and_spans():
+def test_readme_quotes_the_tutorials_annotation():
     tutorial = read("tutorial/separate-coordinator.md")
     (annotation,) = blocks(README, "proto")
-    spans = re.findall(r"saga \w+|tickets\S+", blocks(README, "text")[-1])
 
     assert annotation in tutorial
-    assert spans == re.findall(r'^    "name": "(.*)",$', tutorial, re.MULTILINE)
 
 
 def test_extras_are_documented_and_include_type_stubs():

@@ -1,112 +1,22 @@
-"""Which write exports which span. Every write gets a new `SagaTraces`, as if another node had loaded the saga."""
+"""Which write exports which span."""
 
 from __future__ import annotations
 
-import itertools
-import math
-from collections import Counter
-from random import Random
-from types import SimpleNamespace
-
 import pytest
 from msgspec.structs import replace
-from opentelemetry.sdk.resources import Resource
 
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import CommandRefusedError, RetryDeadLetter
-from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, Started, Woken
-from amends_coordinator.core.tracing import EXPORTED_STATES
-from amends_coordinator.ports.ledger import NodeRow
+from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.events import Adopted, Started, Woken
 from amends_coordinator.telemetry import tracing
-from amends_coordinator.telemetry.tracing import INTERRUPTED, SagaTraces
-from tests.support.core.sagas import at, retry, saga_of, step
+from amends_coordinator.telemetry.tracing import INTERRUPTED
+from tests.support.core.sagas import retry, saga_of, step
 from tests.verification.model.answers import NOT_SENT, OK, REFUSED_SEALED
-from tests.verification.model.explore.functions.moves import first_state, moves
 from tests.verification.model.explore.functions.scenarios import SLICE
-from tests.verification.model.histories import History
+from tests.verification.model.span_backend import Backend, TickingHistory, as_decision, function_history
 
 pytestmark = pytest.mark.telemetry
 
 PATIENT = retry(refusals=1, initial_s=0.002, maximum_s=0.002)
-
-
-class Backend:
-    """Receives the spans of one saga, and records its outcomes as `amends.saga.ended` counts them."""
-
-    def __init__(self, saga, *, ratio=1.0):
-        self.saga = saga
-        self.spans = []
-        self.outcomes = []
-        self._ratio = ratio
-        self._clock = itertools.count(0.001, 0.001)
-
-    def traces(self):
-        sampling = {"ratio": self._ratio, "parent_based": True, "slow_s": math.inf, "keep_failed": True}
-        config = SimpleNamespace(**sampling, span_delay_ms=1_000, otlp_traces=SimpleNamespace(timeout_s=2))
-        return SagaTraces(SimpleNamespace(on_end=self.spans.append), resource=Resource({}), config=config)
-
-    def now(self, skip_s=0):
-        self._clock = itertools.count(next(self._clock) + skip_s, 0.001)
-        return at(next(self._clock))
-
-    def write(self, decision):
-        before = self.saga
-        self.saga = decision.saga
-        self.traces().saga_written(before, decision)
-        if self.saga.state is not before.state and self.saga.state in EXPORTED_STATES:
-            self.outcomes.append(self.saga.state)
-
-    def decide(self, event):
-        self.write(decide(self.saga, event))
-
-    def answer(self, result):
-        call = next(each for each in self.saga.intents if each.in_flight)
-        self.decide(AttemptEnded(self.now(), *call.key, call.attempt, result))
-
-    def repair(self, letter):
-        self.write(decide_command(self.saga, RetryDeadLetter(at=self.now(), letter=letter.id)))
-        self.decide(Woken(self.now()))
-
-    async def replay(self, node, *, heartbeat_time, fenced_time):
-        stored = SimpleNamespace(saga=self.saga, owner=None, purged=None)
-
-        def returns(value):
-            async def method(*_, **__):
-                return value
-
-            return method
-
-        ledger = SimpleNamespace(
-            list_nodes=returns([NodeRow(node_id=node, started_time=0, heartbeat_time=heartbeat_time, fenced=True)]),
-            list_sagas=returns(SimpleNamespace(sagas=[stored], next=None)),
-            load=returns(stored),
-            shared=True,
-        )
-        self.spans.clear()
-        await self.traces().replay(ledger, node, fenced_time=fenced_time)
-
-    @property
-    def attempts(self):
-        keys = ("amends.step", "amends.direction", "amends.attempt")
-        return [tuple(span.attributes[key] for key in keys) for span in self.spans if keys[2] in span.attributes]
-
-    @property
-    def states(self):
-        return [span.attributes["amends.saga.state"] for span in self.spans if "amends.saga.state" in span.attributes]
-
-    @property
-    def duplicates(self):
-        counts = Counter(span.context.span_id for span in self.spans)
-        return [(span.name, dict(span.attributes)) for span in self.spans if counts[span.context.span_id] > 1]
-
-
-class TickingHistory(History):
-    """No two writes have the same time, as on a real clock."""
-
-    def _cause(self):
-        self._now += 1
-        return super()._cause()
 
 
 @pytest.mark.parametrize("first", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(6, 120, 6))])
@@ -135,27 +45,17 @@ def test_random_histories_export_each_span_once_and_one_span_per_outcome(first, 
 @pytest.mark.parametrize("scenario", SLICE, ids=str)
 def test_random_histories_of_a_function_export_each_span_once(scenario):
     for seed in range(10):
-        rng = Random(seed)
-        state = first_state(scenario)
-        backend = Backend(state.saga)
-        backend.traces().saga_started(state.saga)
-        for _ in range(40):
-            if successors := [after for _, after, _ in moves(scenario, state) if after.saga != state.saga]:
-                state = rng.choice(successors)
-                backend.write(as_decision(backend.saga, state.saga))
+        first, *later = function_history(scenario, seed)
+        backend = Backend(first)
+        backend.traces().saga_started(first)
+        for saga in later:
+            backend.write(as_decision(backend.saga, saga))
 
-        whole = Backend(state.saga)
-        whole.traces().saga_started(state.saga)
+        whole = Backend(backend.saga)
+        whole.traces().saga_started(backend.saga)
         wanted = {(span.context.span_id, span.name) for span in whole.spans if not span.name.endswith("(continued)")}
         assert backend.duplicates == [], seed
         assert wanted <= {(span.context.span_id, span.name) for span in backend.spans}, seed
-
-
-def as_decision(before, saga):
-    """Return the write that leads from one version of a saga to the next."""
-    intents = [intent for intent in saga.intents if intent != before.intent(*intent.key)]
-    letters = [letter for letter in saga.dead_letters if letter not in before.dead_letters]
-    return SimpleNamespace(saga=saga, records=SimpleNamespace(intents=intents, dead_letters=letters))
 
 
 def test_a_call_is_exported_by_the_write_that_ends_it():

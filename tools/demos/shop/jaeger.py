@@ -57,7 +57,7 @@ service:
 
 async def leave_running(requests: Iterable[ExportTraceServiceRequest]) -> tuple[int, str]:
     """Start a Jaeger that outlives this process, send it the spans, and return its PID and URL."""
-    ports = _free_ports("otlp", "query", "query_grpc")
+    ports = free_ports("otlp", "query", "query_grpc")
     process = _start(STORE.format(**ports))
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{ports['otlp']}") as channel:
@@ -80,6 +80,7 @@ def _start(configuration: str) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
 
-def _free_ports(*names: str) -> dict[str, int]:
+def free_ports(*names: str) -> dict[str, int]:
+    """Return a different free loopback port for each name."""
     with ExitStack() as stack:
         return {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in names}

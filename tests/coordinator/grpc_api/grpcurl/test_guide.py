@@ -24,5 +24,5 @@ def test_grpcurl_guide(grpcurl, tmp_path):
         assert "cash-17" in terminal.run("amends saga get t2 --json")
 
         _, command = blocks(README, "sh")
-        _, answer, _ = blocks(README, "text")
+        _, answer = blocks(README, "text")
         assert matches(answer, terminal.run(command))
