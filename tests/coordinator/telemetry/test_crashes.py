@@ -116,3 +116,31 @@ async def test_saga_is_one_trace_across_two_crashes(tmp_path: Path) -> None:
     nodes = [span["amends.node"] for span in spans if span.attributes.get("amends.step") == "b"]
     assert len(set(nodes)) == 3
     assert [span["amends.step"] for span in spans if span.status_message == INTERRUPTED] == ["b", "b"]
+
+
+async def test_a_rollback_is_one_span_across_a_crash_during_a_compensation(tmp_path: Path) -> None:
+    saga = steps("a", "b", attempt_timeout=timedelta(seconds=30))
+    async with (
+        receiver(allows_duplicates=True) as sink,
+        saga_processes(tmp_path, AMENDS_OTLP_ENDPOINT=f"http://{sink.address}", AMENDS_TRACE_STEP_NAMES="1") as system,
+    ):
+        system.script(b=["reject"], undo_a=["hold", "ok"])
+        async with SagaClient(system.coordinator.address) as client:
+            await client.start(saga, ScenarioInput(), saga_id="order-1")
+        await eventually(lambda: bool(system.journal.begun("a", "compensation")), what="the undo", bound_s=30)
+        await system.coordinator.kill()
+        await system.coordinator.start()
+
+        async with SagaClient(system.coordinator.address) as client:
+            assert isinstance(await client.handle(saga, "order-1").wait(BOUND), Compensated)
+            stored = await client.get("order-1")
+        await sink.until(lambda _: any(span.name.startswith("saga ") for span in sink.spans), "the saga span")
+
+    (rollback,) = (span for span in sink.spans if span.name.startswith("rollback after b: "))
+    assert rollback.start_ns == stored.failure.failure_time.ToNanoseconds()
+    assert rollback.end_ns == stored.end_time.ToNanoseconds()
+
+    undos = [span for span in sink.spans if span.name == "undo a"]
+    assert undos[0].status_message == INTERRUPTED
+    assert len({span["amends.node"] for span in undos}) == 2
+    assert {span.parent_id for span in undos} == {rollback.span_id}
