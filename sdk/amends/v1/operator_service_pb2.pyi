@@ -372,7 +372,7 @@ class RunSagaNowRequest(_message.Message):
     """See `RetryDeadLetterRequest.claimed_actor`."""
     failed_calls_only: _builtins.bool
     """If true, only calls whose last attempt has failed become due, so a poll keeps its interval. Each of them gets a
-    fresh budget, so that the early attempt cannot be its last. An older coordinator ignores this field.
+    fresh budget, so that the early attempt costs it no later one. An older coordinator ignores this field.
     """
     def __init__(
         self,

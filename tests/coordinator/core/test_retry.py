@@ -475,7 +475,7 @@ def test_resolution_abandons_the_lookup_in_flight() -> None:
 
 
 def test_an_early_retry_of_failed_calls_spends_no_budget() -> None:
-    """A plain `run now` would use up the budget of three seconds."""
+    """After a plain `run now`, the second failure would use up the budget of three seconds."""
     play(
         saga_of(retriable("mail", budget=retry(total_s=3))),
         """

@@ -13,6 +13,7 @@ step, the direction if it isn't its action, `#n` if it isn't the newest attempt,
 `not sent`, then perhaps `sealed`, `final`, `executed=no`, `abort=WORD`, `reason=WORD` or `retry_in=SECONDS`. Operators
 `abort`, `terminate`, `run now`, and act on the newest dead letter of a call (or of the `saga`): `retry reserve action`,
 with `forced` optional, `ask reserve action`, `resolve reserve action HAPPENED`, with `response=WORD` optional.
+`run now failed calls` sets `failed_calls_only`.
 
 The answer of a call that is a saga is `id in use`, `invalid input`, or `child` and one of `CHILD_STATES`, then perhaps
 `unproven` or `purged`. With `report` in place of `child`, the child sends it, and `from=ID` names another child.

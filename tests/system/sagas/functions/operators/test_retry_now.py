@@ -15,6 +15,7 @@ from amends._operator.labels import awaits_retry
 from amends_coordinator.engine import waits as engine_waits
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.races import serving
+from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +87,11 @@ async def regret(saga: RunningSaga, order: Order) -> None:
     raise Rejected("not wanted")
 
 
+child = Saga("child", input=Order, timeout=9 * HOUR)
+child.pivot("charge", charge(child.input), retry=TWO_ATTEMPTS)
+parent = Saga("parent", input=Order, timeout=24 * HOUR)
+parent.pivot("pay", child(parent.input))
+
 patient = Saga("patient", input=Order, timeout=24 * HOUR)
 patient.read_only("poll", poll(patient.input), retry=Retry(maximum_delay=HOUR, total_timeout=9 * HOUR))
 patient.sleep("nap", HOUR, after=())
@@ -155,6 +161,18 @@ async def test_a_poll_a_sleep_and_a_wait_keep_their_time(node, cli, operator):
     assert "0 recovered, 1 skipped" in await cli("saga run-now --definition patient")
 
 
+async def test_a_hold_keeps_back_an_early_retry(node, cli, browser):
+    await start_failing(node, purchase, "s")
+    await cli("hold place participant cloud --reason maintenance")
+    vendor.is_up = True
+
+    output = await cli("saga run-now --definition purchase", exit_code=1)
+
+    assert "hold" in output
+    assert vendor.calls == {"s": 1}
+    assert "Retry now" not in await text_of(browser, "/sagas/s")
+
+
 async def test_run_now_needs_an_id_or_filters(cli):
     assert "either a saga's id or filters" in await cli("saga run-now", exit_code=2)
 
@@ -167,6 +185,16 @@ async def test_a_stuck_saga_has_one_warning_and_retry_now_as_its_main_button(nod
     assert re.findall(r'class="notice" data-state="(\w+)"', page.partition('id="live"')[2]) == ["FAILING"]
     assert "The step charge is failing" in page
     assert re.findall(r'class="button primary"[^>]*>(.*?)<', page) == ["Retry now"]
+
+
+async def test_a_parent_shows_why_its_child_is_stuck(node, browser):
+    await node.client.start(parent, Order("s"), saga_id="s")
+
+    async with asyncio.timeout(60):
+        while "It is failing at charge" not in (text := await text_of(browser, "/sagas/s")):
+            await pause()
+
+    assert "raised ConnectionError" in text
 
 
 async def test_a_filtered_list_has_a_count_and_errors(node, browser, monkeypatch):
@@ -188,6 +216,6 @@ async def test_a_compensation_is_called_by_the_name_of_its_function(node, browse
 
     assert "The compensation delete, which undoes create, is failing" in await text_of(browser, "/")
     assert "The compensation delete, which undoes create, is failing" in await text_of(browser, "/sagas/a")
-    assert "delete Undo create #1" in await text_of(browser, "/sagas/a")
+    assert "delete Compensation #1of create" in await text_of(browser, "/sagas/a")
     assert "delete, which undoes create: refused" in await text_of(browser, "/sagas/locked")
     assert "delete undoes create" in await text_of(browser, "/dead-letters")
