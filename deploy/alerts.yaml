@@ -4,64 +4,146 @@
 #
 # Severity `page` means that sagas are blocked or money may be misplaced. `ticket` can wait until morning.
 # A comment marks each threshold that depends on your settings.
+#
+# The rules named `increase` count events. PromQL's `increase` would miss the first value of a series, and a restart
+# after which a counter has passed its old value. So these rules add up what each series has gained in every 15 s:
+#
+# * The gain is the difference from the previous value. After failed scrapes, that is the last value before them.
+# * The gain is the whole value if the series is new, if it has fallen, or if the node's start time has changed.
+# * A new start time counts only for a node that has `up`, because a collector keeps exporting the old process's series.
+# * The first scrape of a node that is over an hour old gains nothing, because nobody knows when its events happened.
+#
+# The dashboard counts in the same way.
 groups:
+  # No alert uses these rules. docs/reference/telemetry.md has their queries.
+  - name: amends_outcomes
+    interval: 1m
+    rules:
+      - record: amends:saga_ended:increase1h
+        expr: >-
+          sum_over_time(sum by (job, definition, outcome) (
+          amends_saga_ended_total - (amends_saga_ended_total offset 15s
+          or last_over_time(amends_saga_ended_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_saga_ended_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
+
+      - record: amends:rollbacks:increase1h
+        expr: >-
+          sum_over_time(sum by (job, definition, le) (
+          amends_compensation_duration_seconds_bucket - (amends_compensation_duration_seconds_bucket offset 15s
+          or last_over_time(amends_compensation_duration_seconds_bucket[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_compensation_duration_seconds_bucket unless on (job, instance)
+          (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
+
   - name: amends
     rules:
-      # A series with labels appears with its first event, which `increase` misses. These rules count the whole value
-      # of a series that is newer than the window, unless it was absent only because a scrape failed.
       - record: amends:api_errors:increase5m
         expr: >-
-          sum by (job, method, reason) (
-          amends_api_errors_total
-          unless amends_api_errors_total offset 5m
-          unless (last_over_time(amends_api_errors_total[1h] offset 5m)
-          unless on (job, instance) amends_node_fenced_total offset 5m)
-          or increase(amends_api_errors_total[5m]))
+          sum_over_time(sum by (job, method, reason) (
+          amends_api_errors_total - (amends_api_errors_total offset 15s
+          or last_over_time(amends_api_errors_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_api_errors_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
 
       - record: amends:saga_started:increase5m
         expr: >-
-          sum by (job) (
-          amends_saga_started_total
-          unless amends_saga_started_total offset 5m
-          unless (last_over_time(amends_saga_started_total[1h] offset 5m)
-          unless on (job, instance) amends_node_fenced_total offset 5m)
-          or increase(amends_saga_started_total[5m]))
+          sum_over_time(sum by (job) (
+          amends_saga_started_total - (amends_saga_started_total offset 15s
+          or last_over_time(amends_saga_started_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_saga_started_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
 
       - record: amends:call_attempts:increase5m
         expr: >-
-          sum by (job, method, outcome) (
-          amends_call_duration_seconds_count
-          unless amends_call_duration_seconds_count offset 5m
-          unless (last_over_time(amends_call_duration_seconds_count[1h] offset 5m)
-          unless on (job, instance) amends_node_fenced_total offset 5m)
-          or increase(amends_call_duration_seconds_count[5m]))
+          sum_over_time(sum by (job, method, outcome) (
+          amends_call_duration_seconds_count - (amends_call_duration_seconds_count offset 15s
+          or last_over_time(amends_call_duration_seconds_count[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_call_duration_seconds_count unless on (job, instance)
+          (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
 
       - record: amends:ledger_batches:increase5m
         expr: >-
-          sum by (job, le) (
-          amends_ledger_batch_duration_seconds_bucket
-          unless amends_ledger_batch_duration_seconds_bucket offset 5m
-          unless (last_over_time(amends_ledger_batch_duration_seconds_bucket[1h] offset 5m)
-          unless on (job, instance) amends_node_fenced_total offset 5m)
-          or increase(amends_ledger_batch_duration_seconds_bucket[5m]))
+          sum_over_time(sum by (job, le) (
+          amends_ledger_batch_duration_seconds_bucket - (amends_ledger_batch_duration_seconds_bucket offset 15s
+          or last_over_time(amends_ledger_batch_duration_seconds_bucket[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_ledger_batch_duration_seconds_bucket unless on (job, instance)
+          (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
 
       - record: amends:saga_unproven:increase1h
         expr: >-
-          sum by (job, definition) (
-          amends_saga_unproven_total
-          unless amends_saga_unproven_total offset 1h
-          unless (last_over_time(amends_saga_unproven_total[1h] offset 1h)
-          unless on (job, instance) amends_node_fenced_total offset 1h)
-          or increase(amends_saga_unproven_total[1h]))
+          sum_over_time(sum by (job, definition) (
+          amends_saga_unproven_total - (amends_saga_unproven_total offset 15s
+          or last_over_time(amends_saga_unproven_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_saga_unproven_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
 
       - record: amends:saga_given_up:increase1h
         expr: >-
-          sum by (job, definition, reason) (
-          amends_saga_given_up_total
-          unless amends_saga_given_up_total offset 1h
-          unless (last_over_time(amends_saga_given_up_total[1h] offset 1h)
-          unless on (job, instance) amends_node_fenced_total offset 1h)
-          or increase(amends_saga_given_up_total[1h]))
+          sum_over_time(sum by (job, definition, reason) (
+          amends_saga_given_up_total - (amends_saga_given_up_total offset 15s
+          or last_over_time(amends_saga_given_up_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_saga_given_up_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
+
+      - record: amends:node_fenced:increase15m
+        expr: >-
+          sum_over_time(sum by (job, instance) (
+          amends_node_fenced_total - (amends_node_fenced_total offset 15s
+          or last_over_time(amends_node_fenced_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_node_fenced_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[15m:15s])
+
+      - record: amends:peer_fenced:increase30m
+        expr: >-
+          sum_over_time(sum by (job) (
+          amends_peer_fenced_total - (amends_peer_fenced_total offset 15s
+          or last_over_time(amends_peer_fenced_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_peer_fenced_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[30m:15s])
+
+      - record: amends:driver_failed:increase15m
+        expr: >-
+          sum_over_time(sum by (job) (
+          amends_driver_failed_total - (amends_driver_failed_total offset 15s
+          or last_over_time(amends_driver_failed_total[1h] offset 15s)
+          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
+          unless on (job, instance) (amends_node_start_time_seconds
+          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
+          or amends_driver_failed_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
+          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[15m:15s])
 
       - record: amends:start_errors:increase5m
         expr: >-
@@ -303,6 +385,7 @@ groups:
           description: Clients and participants cannot connect once it has expired.
           runbook: docs/guides/alerts.md#amendscertificateexpiring
 
+      # This counter rises with every sweep of an outage, so `increase` is enough.
       - alert: AmendsLedgerUnavailable
         expr: sum by (job, instance) (increase(amends_ledger_unavailable_total[1m])) > 0
         for: 30s
@@ -324,7 +407,7 @@ groups:
           runbook: docs/guides/alerts.md#amendsledgerslow
 
       - alert: AmendsNodeFenced
-        expr: sum by (job, instance) (increase(amends_node_fenced_total[15m])) > 0
+        expr: amends:node_fenced:increase15m > 0
         labels:
           severity: ticket
         annotations:
@@ -332,10 +415,10 @@ groups:
           description: The node lost its lease or the ledger lock. Another incarnation takes over its sagas.
           runbook: docs/guides/alerts.md#amendsnodefenced
 
-      # Three fenced nodes, or five restarts of one. A lone node's counter is 1 after each crash, so it never rises.
+      # Three fenced nodes, or five restarts of one.
       - alert: AmendsCrashLoop
         expr: >-
-          sum by (job) (increase(amends_peer_fenced_total[30m])) > 2.5
+          amends:peer_fenced:increase30m >= 3
           or max by (job) (changes(amends_node_start_time_seconds[30m])) >= 5
         labels:
           severity: page
@@ -345,7 +428,7 @@ groups:
           runbook: docs/guides/alerts.md#amendscrashloop
 
       - alert: AmendsDriverFailed
-        expr: sum by (job) (increase(amends_driver_failed_total[15m])) > 0
+        expr: amends:driver_failed:increase15m > 0
         labels:
           severity: ticket
         annotations:

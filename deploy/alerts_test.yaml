@@ -80,26 +80,38 @@ tests:
       - alertname: AmendsCompensatingForLong
         eval_time: 22m
 
-  - name: the first unproven saga fires although its series is new; a restart does not
+  - name: the first unproven or abandoned saga fires for an hour, and a gap in the scrapes does not repeat it
     interval: 1m
     input_series:
       - series: amends_saga_unproven_total{job="shop", instance="n-1", definition="order"}
-        values: _x70 1x80
+        values: _x62 1x5
       - series: amends_saga_unproven_total{job="shop", instance="n-1", definition="gift"}
-        values: 7x150
+        values: 7x67
+      - series: amends_saga_given_up_total{job="shop", instance="n-2", definition="d", reason="idle_timeout"}
+        values: 1x30 stale _x4 1x31
+      - series: amends_node_start_time_seconds{job="shop", instance="n-2"}
+        values: 0x30 stale _x4 0x31
     alert_rule_test:
       - alertname: AmendsSagaUnproven
-        eval_time: 69m
+        eval_time: 61m
       - alertname: AmendsSagaUnproven
-        eval_time: 72m
+        eval_time: 62m
         exp_alerts:
           - exp_labels: {severity: ticket, job: shop, definition: order}
             exp_annotations:
               summary: sagas of order ended on an assumption
               description: A participant gave no proof of a call's result, so the saga's outcome is assumed.
               runbook: docs/guides/alerts.md#amendssagaunproven
-      - alertname: AmendsSagaUnproven
-        eval_time: 140m
+      - alertname: AmendsSagasGivenUp
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, definition: d, reason: idle_timeout}
+            exp_annotations:
+              summary: "sagas of d were rolled back: idle_timeout"
+              description: A timeout or a failing call ended sagas that nobody rejected or aborted.
+              runbook: docs/guides/alerts.md#amendssagasgivenup
+      - alertname: AmendsSagasGivenUp
+        eval_time: 61m
 
   - name: starts fail because the ledger is unavailable
     interval: 15s
@@ -227,15 +239,15 @@ tests:
               description: Every saga step waits for two ledger writes.
               runbook: docs/guides/alerts.md#amendsledgerslow
 
-  - name: one fenced node and one driver failure
+  - name: one fenced node, and one driver failure before a new node's first scrape
     interval: 15s
     input_series:
       - series: amends_node_fenced_total{job="shop", instance="n-1"}
         values: 0x4 1x100
       - series: amends_node_fenced_total{job="shop", instance="n-2"}
         values: 0x104
-      - series: amends_driver_failed_total{job="shop", instance="n-1"}
-        values: 0x4 1x100
+      - series: amends_driver_failed_total{job="shop", instance="n-3"}
+        values: _x5 1x100
     alert_rule_test:
       - alertname: AmendsNodeFenced
         eval_time: 1m
@@ -367,25 +379,6 @@ tests:
               summary: "every call of a fails"
               description: Sagas that need this method wait, roll back or skip the step.
               runbook: docs/guides/alerts.md#amendscallsfailing
-
-  - name: the first abandoned saga fires, and a gap in the scrapes does not repeat it
-    interval: 1m
-    input_series:
-      - series: amends_saga_given_up_total{job="shop", instance="n-1", definition="d", reason="idle_timeout"}
-        values: _x5 1x70 stale _x4 1x80
-      - series: amends_node_fenced_total{job="shop", instance="n-1"}
-        values: 0x75 stale _x4 0x80
-    alert_rule_test:
-      - alertname: AmendsSagasGivenUp
-        eval_time: 5m
-        exp_alerts:
-          - exp_labels: {severity: ticket, job: shop, definition: d, reason: idle_timeout}
-            exp_annotations:
-              summary: "sagas of d were rolled back: idle_timeout"
-              description: A timeout or a failing call ended sagas that nobody rejected or aborted.
-              runbook: docs/guides/alerts.md#amendssagasgivenup
-      - alertname: AmendsSagasGivenUp
-        eval_time: 138m
 
   - name: steps are refused
     interval: 1m

@@ -48,7 +48,7 @@ class QueryTerms:
 def alerts(text: str) -> list[Alert]:
     """Parse rules laid out like alerts.yaml. Each recorded series is replaced by its rule, for `query_terms`."""
     found: list[Alert] = []
-    recorded = {rule["name"]: _expression(rule["body"]) for rule in _RECORD.finditer(text)}
+    recorded = recording_rules(text)
     for rule in _ALERT.finditer(text):
         expression = _expression(rule["body"])
         runbook = _RUNBOOK.search(rule["body"])
@@ -59,18 +59,29 @@ def alerts(text: str) -> list[Alert]:
     return found
 
 
+def recording_rules(text: str) -> dict[str, str]:
+    """Return the expression of each recording rule, by the rule's name."""
+    return {rule["name"]: _expression(rule["body"]) for rule in _RECORD.finditer(text)}
+
+
 def _expression(body: str) -> str:
     expression = _EXPRESSION.search(body)
     assert expression is not None, f"no expression in {body}"
     return " ".join((expression["folded"] or expression["line"]).split())
 
 
-def dashboard_queries() -> Iterator[str]:
+def dashboard_queries(*, interval_s: int = 15, rate_interval_s: int = 60) -> Iterator[str]:
     """Yield the dashboard's queries with Grafana's variables substituted."""
+    variables = {
+        "$__rate_interval": f"{rate_interval_s}s",
+        "$__interval_ms": str(interval_s * 1_000),
+        "$__interval": f"{interval_s}s",
+        "$job": ".*",
+    }
     panel: dict[str, Any]
     for panel in json.loads(DASHBOARD.read_text("utf-8"))["panels"]:
         for target in panel.get("targets", ()):
-            yield target["expr"].replace("$__rate_interval", "1m").replace("$job", ".*")
+            yield re.sub(r"\$\w+", lambda name: variables[name[0]], target["expr"])
 
 
 def query_terms(query: str) -> QueryTerms:

@@ -382,7 +382,8 @@ async def test_first_event_of_every_counter_reaches_the_alerts_and_the_dashboard
     unlabelled = {key: amount for key, amount in page.items() if re.fullmatch("amends_.*_total", key[0]) and not key[1]}
     assert len(unlabelled) == 5  # they start at 0, and have had no event here
     series = as_series(page, f"_x{MINUTES} {{:f}}") | as_series(unlabelled, f"0x{MINUTES - 1} 1")
-    queries = [f"({query}) > 0" for query in dashboard_queries() if "rate(" in query or "increase(" in query]
+    queries = [f"({query}) > 0" for query in dashboard_queries() if "sum_over_time(" in query]
+    assert queries
     report = await evaluate(tmp_path, series, queries)
     assert [query for query in queries if json.dumps(query) not in report] == []
     assert {"AmendsSagaUnproven", "AmendsCompensationFailed", "AmendsDeadLetterOpen"} <= await fired(tmp_path, series)
