@@ -15,9 +15,12 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
 CHECKOUT = Path(__file__).resolve().parent.parent
 PUBLIC = Path("proto")
 PLUGINS = CHECKOUT / ".venv" / "bin"
+COMMENTS = Path("coordinator/amends_coordinator/grpc_api/reflection/comments.binpb")
 GENERATED = re.compile(r"_pb2(_grpc)?\.pyi?$")
 SERVICE = re.compile(r"^service\s", re.MULTILINE)
 EMPTY_PACKAGE = '"""Generated from the protos beside the same path; see `make proto`."""\n'
@@ -55,6 +58,13 @@ def main() -> int:
             if not generate(root, Path(scratch)):
                 return 1
             stale += differences(root, Path(scratch)) if check else install(root, Path(scratch))
+
+    comments = public_comments()
+    if (CHECKOUT / COMMENTS).read_bytes() != comments:
+        stale.append(f"{COMMENTS}: differs" if check else f"wrote {COMMENTS}")
+        if not check:
+            (CHECKOUT / COMMENTS).write_bytes(comments)
+
     if check and stale:
         sys.stderr.write("generated code is stale, run 'make proto' and commit:\n  " + "\n  ".join(stale) + "\n")
         return 1
@@ -74,6 +84,22 @@ def generate(root: Root, into: Path) -> bool:
     return run_protoc(root, protos, [f"{flag}{into}" for flag in plain]) and run_protoc(
         root, with_services, [f"--grpc_python_out={into}", f"--mypy_grpc_out=quiet,only_async:{into}"]
     )
+
+
+def public_comments() -> bytes:
+    """Serialize the comments of the public API as a `FileDescriptorSet`, for server reflection."""
+    root = Root(sources=(PUBLIC,), output=COMMENTS.parent, pattern="amends/v1/*.proto")
+    with tempfile.TemporaryDirectory() as scratch:
+        output = Path(scratch) / COMMENTS.name
+        if not run_protoc(root, root.protos(), ["--include_source_info", f"--descriptor_set_out={output}"]):
+            raise SystemExit(1)
+        described = FileDescriptorSet.FromString(output.read_bytes())
+
+    comments = FileDescriptorSet()
+    for file in described.file:
+        locations = comments.file.add(name=file.name).source_code_info.location
+        locations.extend(location for location in file.source_code_info.location if location.leading_comments)
+    return comments.SerializeToString(deterministic=True)
 
 
 def run_protoc(root: Root, protos: list[Path], outputs: list[str]) -> bool:

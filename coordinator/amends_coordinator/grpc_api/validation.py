@@ -138,9 +138,10 @@ class Checks:
             for problem in metadata_problems(metadata):
                 self.fault(path, problem)
 
-    def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int) -> AnyMessage:
+    def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int, expected_type: str = "") -> AnyMessage:
         if not payload.type_url:
-            self.fault(path, "is required: an Any of the definition's input type")
+            hint = expected_type and f', {{"@type": "type.googleapis.com/{expected_type}"}} with its fields'
+            self.fault(path, f"is required: an Any of the definition's input type{hint}")
         elif not FULL_NAME.fullmatch(type_name(payload)):
             self.fault(f"{path}.type_url", f"{quote(payload.type_url)} is not type.googleapis.com/FULL_NAME")
         self.size(path, len(payload.value), limit_bytes=limit_bytes)

@@ -1178,7 +1178,7 @@ class GetSagaStatisticsRequest(_message.Message):
 
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp:
-        """The end of the period, exclusive. Required."""
+        """The end of the period, exclusive. Unset: now. Releases up to 0.9.0 require it."""
 
     def __init__(
         self,

@@ -7,10 +7,12 @@ definitions, so that grpcurl can print `Any` payloads as JSON. It lists only the
 from __future__ import annotations
 
 import importlib
+from functools import cache
+from importlib.resources import files
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.message import DecodeError
 
 from amends_coordinator.auth.caller import current_caller
@@ -109,10 +111,19 @@ class Reflection:
         size = 0
         # Clients take the first file to be the requested one.
         for file_name in reversed(closure([name], types.files)):
-            size += len(types.serialized(file_name))
+            comments = _comments().get(file_name, b"") if known.is_own(file_name) else b""
+            file = types.serialized(file_name) + comments  # a parser merges the two
+            size += len(file)
             if file_name == name or size <= RESPONSE_LIMIT_BYTES:
-                response.file_descriptor_response.file_descriptor_proto.append(types.serialized(file_name))
+                response.file_descriptor_response.file_descriptor_proto.append(file)
         return response
+
+
+@cache
+def _comments() -> dict[str, bytes]:
+    """Return a serialized file with only the comments of each public proto. Generated Python code lacks them."""
+    comments = FileDescriptorSet.FromString(files(__package__).joinpath("comments.binpb").read_bytes())
+    return {file.name: file.SerializeToString() for file in comments.file}
 
 
 def _find_file(request: Any, kind: str, types: TypeIndex) -> str | None:

@@ -62,6 +62,7 @@ class OperatorService:
     """See operator_service.proto for each method's contract."""
 
     def __init__(self, dependencies: ApiDependencies) -> None:
+        self._clock = dependencies.clock
         self._commands = dependencies.commands
         self._ledger = dependencies.ledger
         self._waits = dependencies.waits
@@ -123,7 +124,7 @@ class OperatorService:
         letter_id = checks.letter_id("dead_letter_id", request.dead_letter_id)
         resolution = RESOLUTIONS_BY_NUMBER.get(request.resolution)
         if resolution is None:
-            checks.fault("resolution", f"{request.resolution} is not a valid resolution; use for example HAPPENED")
+            checks.fault("resolution", f"{_enum_problem(request.resolution)}, for example RESOLUTION_HAPPENED")
         if request.HasField("response"):
             checks.size("response", len(request.response.value), limit_bytes=self._payload_limit_bytes)
             if resolution is not Resolution.HAPPENED:
@@ -227,6 +228,8 @@ class OperatorService:
         )
 
     async def GetSagaStatistics(self, request: pb.GetSagaStatisticsRequest, _: Context) -> pb.GetSagaStatisticsResponse:
+        if not request.HasField("end_time"):
+            request.end_time.FromMicroseconds(self._clock.now() + 1)  # the end is exclusive
         return await saga_statistics(self._ledger, request)
 
     async def GetQueueStatistics(
@@ -306,10 +309,14 @@ def _optional_filter(
     return checks.without_nul(name, getattr(request, name)) if request.HasField(name) else None
 
 
+def _enum_problem(number: int) -> str:
+    return f"{number} is not a supported value; use another" if number else "is required"
+
+
 def _hold_key(checks: Checks, request: pb.PlaceHoldRequest | pb.ReleaseHoldRequest) -> HoldKey:
     scope = SCOPES_BY_NUMBER.get(request.scope)
     if scope is None:
-        checks.fault("scope", f"{request.scope} is not a valid scope; use for example SCOPE_PARTICIPANT")
+        checks.fault("scope", f"{_enum_problem(request.scope)}, for example SCOPE_PARTICIPANT")
     elif scope is HoldScope.PARTICIPANT:
         checks.text("target", request.target, NAME, example="payments")
     elif scope is HoldScope.DEFINITION:

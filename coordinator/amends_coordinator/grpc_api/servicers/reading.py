@@ -89,13 +89,11 @@ class SagaReader:
     async def GetSaga(self, request: pb.GetSagaRequest, context: Context) -> bytes:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
-        if request.view not in pb.SagaView.values():
-            checks.fault("view", f"{request.view} is not a supported value")
+        is_basic = _is_basic(checks, request.view)
         checks.raise_if_any()
 
-        if request.view == pb.SAGA_VIEW_BASIC:
-            stored = _require_saga(saga_id, await self._ledger.load_open_calls(saga_id))
-            return pb.GetSagaResponse(saga=basic_view(stored)).SerializeToString()
+        if is_basic:
+            return await self._basic_response(_require_saga(saga_id, await self._ledger.load_open_calls(saga_id)))
 
         stored = _require_saga(saga_id, await self._ledger.load_outline(saga_id))
         queued = self._queue.reserve(stored, _whole_bytes(stored))
@@ -110,6 +108,11 @@ class SagaReader:
         _, data = await self._encode(stored, definition, limit_bytes, request.allow_outline)
         reservation.start_sending()
         return data + related_part
+
+    async def _basic_response(self, stored: StoredSaga) -> bytes:
+        """Return a serialized response of `GetSaga`, which is also a valid one of `WatchSaga`."""
+        await self._waits.refresh()
+        return pb.GetSagaResponse(saga=basic_view(stored, self._waits)).SerializeToString()
 
     async def _rerun_part(self, saga: Saga) -> bytes:
         """Return a serialized response with only `rerun_saga_id`, or b"". A parser merges it with the one before it."""
@@ -226,6 +229,7 @@ class SagaReader:
         checks = Checks()
         saga_id = checks.saga_id("saga_id", request.saga_id)
         sent_version = checks.count("known_write_count", request.known_write_count)
+        is_basic = _is_basic(checks, request.view)
         checks.raise_if_any()
 
         definition: CompiledDefinition | None = None
@@ -233,6 +237,12 @@ class SagaReader:
         async with aclosing(self._runner.watch(saga_id, known_version=sent_version)) as changes:
             try:
                 async for stored in changes:
+                    if is_basic:
+                        data = await self._basic_response(stored)
+                        del stored  # a slow client must not keep a large saga in memory
+                        yield data
+                        continue
+
                     if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
                         queued = self._queue.reserve(stored, _whole_bytes(stored), retries=True)
                         del stored  # the read may wait for memory, and must not hold the saga meanwhile
@@ -342,6 +352,12 @@ async def _authorize_whole_response(saga: Saga, definition: CompiledDefinition, 
             "an initiator that may call the step's service"
         )
     await caller.audit.step_results(saga.id)
+
+
+def _is_basic(checks: Checks, view: int) -> bool:
+    if view not in pb.SagaView.values():
+        checks.fault("view", f"{view} is not a supported value")
+    return view == pb.SAGA_VIEW_BASIC
 
 
 def _step_bytes(stored: StoredSaga, step: StepName | None) -> int:

@@ -23,12 +23,12 @@ from amends_coordinator.definitions.payloads.repeats import (
 )
 from amends_coordinator.engine.hashing import is_hash_of
 from amends_coordinator.engine.reruns import shown_rerun_id
-from amends_coordinator.grpc_api.errors import SagaIdInUseError
+from amends_coordinator.grpc_api.errors import DefinitionNotFoundError, SagaIdInUseError
 from amends_coordinator.grpc_api.mapping import write_summary, write_with_dead_letters
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, SMALL_BYTES, release_request
-from amends_coordinator.grpc_api.validation import NAME, Checks, type_name
+from amends_coordinator.grpc_api.validation import NAME, VERSION, Checks, type_name
 from amends_coordinator.ports.engine import BuildRequest, StartRequest
-from amends_coordinator.ports.ledger import LedgerUnavailableError, Started
+from amends_coordinator.ports.ledger import LedgerError, LedgerUnavailableError, Started
 
 if TYPE_CHECKING:
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -55,7 +55,8 @@ class StartHandler:
         """Start a saga, or return an existing one with the same definition name and input. Safe to cancel."""
         caller = current_caller.get()
         require_start(caller.principal, request.definition_name)
-        wait_s = self._check(request)
+        expected_type = "" if request.input.type_url else await self._input_type(request)
+        wait_s = self._check(request, expected_type)
         caller.require_saga_id(request.saga_id)
 
         with caller.usage.pending_starts:
@@ -145,14 +146,23 @@ class StartHandler:
             return await self._existing(request, started.stored, compiled)
         return started, compiled
 
-    def _check(self, request: pb.StartSagaRequest) -> float | None:
+    async def _input_type(self, request: pb.StartSagaRequest) -> str:
+        """Return the type to name in the error for a missing input, or "" if the definition cannot be read."""
+        version = request.definition_version
+        if NAME.fullmatch(request.definition_name) and (not version or VERSION.fullmatch(version)):
+            with suppress(DefinitionNotFoundError, LedgerError):
+                definition = await self._definitions.get(request.definition_name, version)
+                return self._definitions.compiled(definition).input_type
+        return ""
+
+    def _check(self, request: pb.StartSagaRequest, expected_type: str) -> float | None:
         """Validate a request and return its wait timeout in seconds, if it has one."""
         checks = Checks()
         if saga_id := request.saga_id:
             checks.saga_id("saga_id", saga_id)
         checks.text("definition_name", request.definition_name, NAME, example="order")
         checks.version("definition_version", request.definition_version)
-        checks.payload("input", request.input, limit_bytes=self._payload_limit_bytes)
+        checks.payload("input", request.input, limit_bytes=self._payload_limit_bytes, expected_type=expected_type)
         checks.labels("labels", request.labels)
         checks.metadata("metadata", request.metadata)
         wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout) if request.HasField("wait_timeout") else None

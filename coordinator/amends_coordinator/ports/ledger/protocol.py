@@ -212,9 +212,10 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
         ...
 
     async def load_open_calls(self, saga_id: SagaId) -> StoredSaga | None:
-        """Return at least a saga's row and its pending, waiting and parked intents, all of one moment.
+        """Return at least a saga's row, its open dead letters and its pending, waiting and parked intents.
 
-        Everything else may be missing, and payloads may be empty, so never decide on the result.
+        They are all of one moment. Everything else may be missing, and payloads may be empty, so never decide on the
+        result.
         """
         ...
 

@@ -63,6 +63,14 @@ async def test_open_calls_come_with_their_reports(ledger):
     assert await ledger.load_open_calls("missing") is None
 
 
+async def test_open_calls_come_with_the_open_dead_letters(ledger):
+    await ledger.start(new(replace(saga("s"), dead_letters=(letter("s"),))))
+
+    found = await ledger.load_open_calls("s")
+
+    assert [*found.saga.dead_letters] == [letter("s")]
+
+
 def client_plan_of(definition):
     if definition.name != TEMPLATE_NAME:
         return ClientPlan(definition.name, definition.version, (), 1)

@@ -191,7 +191,8 @@ def load_open_calls(connection: Connection, saga_id: SagaId, plans: PlanCache) -
         if intents and row["client_session"] is not None:
             names = [intent["step"] for intent in intents]
             added_steps = _without_dependencies(connection.execute(_NAMED_STEPS, chunk | {"names": names}).mappings())
-        return {saga_id: _saga(connection, row, plans, (), ChildRows(intents, added_steps, ()))}
+        letters = connection.execute(_OPEN_DEAD_LETTERS, chunk).mappings().all()
+        return {saga_id: _saga(connection, row, plans, (), ChildRows(intents, added_steps, letters))}
 
     return _bisect([saga_id], read)
 
@@ -606,6 +607,7 @@ _OPEN_INTENTS = _INTENTS.where(schema.intent.c.state.in_([state.value for state 
 _FAILED_STEPS = _of_failed_step(schema.saga_step)
 _FAILED_INTENTS = _of_failed_step(schema.intent)
 _DEAD_LETTERS = _of_sagas(schema.dead_letter, "position").with_only_columns(*outline_columns(schema.dead_letter))
+_OPEN_DEAD_LETTERS = _DEAD_LETTERS.where(schema.dead_letter.c.closed_time.is_(None))
 
 
 class PlanCache:
