@@ -4,146 +4,91 @@
 #
 # Severity `page` means that sagas are blocked or money may be misplaced. `ticket` can wait until morning.
 # A comment marks each threshold that depends on your settings.
-#
-# The rules named `increase` count events. PromQL's `increase` would miss the first value of a series, and a restart
-# after which a counter has passed its old value. So these rules add up what each series has gained in every 15 s:
-#
-# * The gain is the difference from the previous value. After failed scrapes, that is the last value before them.
-# * The gain is the whole value if the series is new, if it has fallen, or if the node's start time has changed.
-# * A new start time counts only for a node that has `up`, because a collector keeps exporting the old process's series.
-# * The first scrape of a node that is over an hour old gains nothing, because nobody knows when its events happened.
-#
-# The dashboard counts in the same way.
 groups:
-  # No alert uses these rules. docs/reference/telemetry.md has their queries.
-  - name: amends_outcomes
-    interval: 1m
-    rules:
-      - record: amends:saga_ended:increase1h
-        expr: >-
-          sum_over_time(sum by (job, definition, outcome) (
-          amends_saga_ended_total - (amends_saga_ended_total offset 15s
-          or last_over_time(amends_saga_ended_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_saga_ended_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
-
-      - record: amends:rollbacks:increase1h
-        expr: >-
-          sum_over_time(sum by (job, definition, le) (
-          amends_compensation_duration_seconds_bucket - (amends_compensation_duration_seconds_bucket offset 15s
-          or last_over_time(amends_compensation_duration_seconds_bucket[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_compensation_duration_seconds_bucket unless on (job, instance)
-          (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
-
   - name: amends
     rules:
+      # PromQL's `increase` misses the first value of a series, and a restart after which a counter has passed its old
+      # value. So this rule copies the counters, and the next one compares each copy with the previous evaluation's.
+      # To count another metric, add its name here. The dashboard needs no rules: it does the same in subqueries.
+      - record: amends:counter:value
+        expr: "label_replace({__name__=~'amends_node_start_time_seconds\
+          |amends_(saga_started|saga_ended|saga_unproven|saga_given_up|api_errors)_total\
+          |amends_(node_fenced|peer_fenced|driver_failed)_total\
+          |amends_call_duration_seconds_count\
+          |amends_(ledger_batch|compensation)_duration_seconds_bucket'},
+          'counter', '$1', '__name__', '(.+)')"
+
+      # A series gains the difference from its previous value. After failed scrapes, that is its last value before them.
+      # It gains its whole value if it is new, if it has fallen, or if its node's start time has changed.
+      #
+      # A new start time counts only for a node with `up`, because a collector keeps exporting the old process's series.
+      # A node that is over an hour old when it is first seen gains nothing, because its events may be as old.
+      - record: amends:counter:gain
+        expr: >-
+          amends:counter:value - (amends:counter:value offset 1ms
+          or last_over_time(amends:counter:value[1h] offset 1ms)
+          unless on (job, instance) amends:counter:value{counter="amends_node_start_time_seconds"} offset 1ms) >= 0
+          unless on (job, instance) (amends:counter:value{counter="amends_node_start_time_seconds"}
+          != last_over_time(amends:counter:value{counter="amends_node_start_time_seconds"}[1h] offset 1ms)
+          and on (job, instance) up)
+          or amends:counter:value
+          unless on (job, instance) (time() - amends:counter:value{counter="amends_node_start_time_seconds"} > 3600
+          unless last_over_time(amends:counter:value{counter="amends_node_start_time_seconds"}[1h] offset 1ms))
+
       - record: amends:api_errors:increase5m
         expr: >-
-          sum_over_time(sum by (job, method, reason) (
-          amends_api_errors_total - (amends_api_errors_total offset 15s
-          or last_over_time(amends_api_errors_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_api_errors_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
+          sum by (job, method, reason) (
+          sum_over_time(amends:counter:gain{counter="amends_api_errors_total"}[5m]))
 
       - record: amends:saga_started:increase5m
         expr: >-
-          sum_over_time(sum by (job) (
-          amends_saga_started_total - (amends_saga_started_total offset 15s
-          or last_over_time(amends_saga_started_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_saga_started_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
+          sum by (job) (
+          sum_over_time(amends:counter:gain{counter="amends_saga_started_total"}[5m]))
 
       - record: amends:call_attempts:increase5m
         expr: >-
-          sum_over_time(sum by (job, method, outcome) (
-          amends_call_duration_seconds_count - (amends_call_duration_seconds_count offset 15s
-          or last_over_time(amends_call_duration_seconds_count[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_call_duration_seconds_count unless on (job, instance)
-          (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
+          sum by (job, method, outcome) (
+          sum_over_time(amends:counter:gain{counter="amends_call_duration_seconds_count"}[5m]))
 
       - record: amends:ledger_batches:increase5m
         expr: >-
-          sum_over_time(sum by (job, le) (
-          amends_ledger_batch_duration_seconds_bucket - (amends_ledger_batch_duration_seconds_bucket offset 15s
-          or last_over_time(amends_ledger_batch_duration_seconds_bucket[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_ledger_batch_duration_seconds_bucket unless on (job, instance)
-          (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[5m:15s])
+          sum by (job, le) (
+          sum_over_time(amends:counter:gain{counter="amends_ledger_batch_duration_seconds_bucket"}[5m]))
 
       - record: amends:saga_unproven:increase1h
         expr: >-
-          sum_over_time(sum by (job, definition) (
-          amends_saga_unproven_total - (amends_saga_unproven_total offset 15s
-          or last_over_time(amends_saga_unproven_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_saga_unproven_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
+          sum by (job, definition) (
+          sum_over_time(amends:counter:gain{counter="amends_saga_unproven_total"}[1h]))
 
       - record: amends:saga_given_up:increase1h
         expr: >-
-          sum_over_time(sum by (job, definition, reason) (
-          amends_saga_given_up_total - (amends_saga_given_up_total offset 15s
-          or last_over_time(amends_saga_given_up_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_saga_given_up_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[1h:15s])
+          sum by (job, definition, reason) (
+          sum_over_time(amends:counter:gain{counter="amends_saga_given_up_total"}[1h]))
+
+      - record: amends:saga_ended:increase1h
+        expr: >-
+          sum by (job, definition, outcome) (
+          sum_over_time(amends:counter:gain{counter="amends_saga_ended_total"}[1h]))
+
+      - record: amends:rollbacks:increase1h
+        expr: >-
+          sum by (job, definition, le) (
+          sum_over_time(amends:counter:gain{counter="amends_compensation_duration_seconds_bucket"}[1h]))
 
       - record: amends:node_fenced:increase15m
         expr: >-
-          sum_over_time(sum by (job, instance) (
-          amends_node_fenced_total - (amends_node_fenced_total offset 15s
-          or last_over_time(amends_node_fenced_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_node_fenced_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[15m:15s])
+          sum by (job, instance) (
+          sum_over_time(amends:counter:gain{counter="amends_node_fenced_total"}[15m]))
 
       - record: amends:peer_fenced:increase30m
         expr: >-
-          sum_over_time(sum by (job) (
-          amends_peer_fenced_total - (amends_peer_fenced_total offset 15s
-          or last_over_time(amends_peer_fenced_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_peer_fenced_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[30m:15s])
+          sum by (job) (
+          sum_over_time(amends:counter:gain{counter="amends_peer_fenced_total"}[30m]))
 
       - record: amends:driver_failed:increase15m
         expr: >-
-          sum_over_time(sum by (job) (
-          amends_driver_failed_total - (amends_driver_failed_total offset 15s
-          or last_over_time(amends_driver_failed_total[1h] offset 15s)
-          unless on (job, instance) amends_node_start_time_seconds offset 15s) >= 0
-          unless on (job, instance) (amends_node_start_time_seconds
-          != last_over_time(amends_node_start_time_seconds[1h] offset 15s) and on (job, instance) up)
-          or amends_driver_failed_total unless on (job, instance) (time() - amends_node_start_time_seconds > 3600
-          unless last_over_time(amends_node_start_time_seconds[1h] offset 15s)))[15m:15s])
+          sum by (job) (
+          sum_over_time(amends:counter:gain{counter="amends_driver_failed_total"}[15m]))
 
       - record: amends:start_errors:increase5m
         expr: >-

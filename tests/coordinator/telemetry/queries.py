@@ -23,6 +23,7 @@ PROMETHEUS_LABELS = frozenset({"job", "instance", "le"})
 _ALERT = re.compile(r"^      - alert: (?P<name>\w+)\n(?P<body>(?:^(?:        .*)?\n)+)", re.MULTILINE)
 _RECORD = re.compile(r"^      - record: (?P<name>\S+)\n(?P<body>(?:^        .*\n)+)", re.MULTILINE)
 _EXPRESSION = re.compile(r"^        expr: (?:>-\n(?P<folded>(?:^          .*\n)+)|(?P<line>.*)\n)", re.MULTILINE)
+_GAIN = re.compile(r'amends:counter:gain\{counter="(?P<counter>\w+)"\}')
 _RUNBOOK = re.compile(r"^          runbook: (?P<link>.*)$", re.MULTILINE)
 _SERIES = re.compile(r"\b(?P<name>(?:amends|process)_\w+)(?:\{(?P<matchers>[^}]*)\})?")
 _MATCHER = re.compile(r'(?P<label>\w+)\s*(?P<how>=~|!~|!=|=)\s*"(?P<value>[^"]*)"')
@@ -60,8 +61,9 @@ def alerts(text: str) -> list[Alert]:
 
 
 def recording_rules(text: str) -> dict[str, str]:
-    """Return the expression of each recording rule, by the rule's name."""
-    return {rule["name"]: _expression(rule["body"]) for rule in _RECORD.finditer(text)}
+    """Return each recording rule's expression by its name. A counter stands in for the rules that compute its gain."""
+    rules = (rule for rule in _RECORD.finditer(text) if not rule["name"].startswith("amends:counter:"))
+    return {rule["name"]: _GAIN.sub(r"gain(\g<counter>)", _expression(rule["body"])) for rule in rules}
 
 
 def _expression(body: str) -> str:

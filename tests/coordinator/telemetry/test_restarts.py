@@ -98,12 +98,13 @@ def promtool_case(name: str, series: Mapping[str, str], expected: Mapping[str, f
 
 def run_cases(folder: Path, cases: list[dict[str, Any]]) -> None:
     file = folder / "rules_test.json"
-    file.write_text(json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": cases}))
+    file.write_text(json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": "15s", "tests": cases}))
     promtool("test", "rules", str(file))
 
 
 def test_no_rule_or_panel_reads_a_counter_in_another_way() -> None:
-    other_terms = [COUNT.sub("", query) for query in (*RULES.values(), *dashboard_queries())]
+    other_terms = [COUNT.sub("", query) for query in dashboard_queries()]
+    other_terms += [re.sub(r"gain\(\w+\)", "", query) for query in RULES.values()]
     alerts = ALERTS.read_text("utf-8").partition("- alert:")[2]
 
     assert [terms for terms in other_terms if COUNTER.search(terms)] == []
