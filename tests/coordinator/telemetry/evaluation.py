@@ -22,9 +22,17 @@ if TYPE_CHECKING:
 
 MINUTES = 40
 GAP_S = 0.4
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is not installed (Debian package: prometheus)"
-)
+PROMTOOL_BOUND_S = 240
+NO_PROMTOOL = "promtool is not installed (Debian package: prometheus)"
+needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason=NO_PROMTOOL)
+
+
+def promtool(*arguments: str) -> None:
+    program = shutil.which("promtool")
+    if program is None:
+        pytest.skip(NO_PROMTOOL)
+    done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, timeout=PROMTOOL_BOUND_S)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 async def observe(port: int, *, patience_s: float = 0) -> dict[str, str]:

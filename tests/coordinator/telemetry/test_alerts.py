@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import shutil
-import subprocess
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
@@ -19,6 +18,7 @@ from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.metrics import OUTCOMES
 from scenario.v1.scenario_pb2 import ScenarioInput
+from tests.coordinator.telemetry.evaluation import PROMTOOL_BOUND_S, promtool
 from tests.coordinator.telemetry.queries import (
     ALERTS,
     ALERTS_TEST,
@@ -40,17 +40,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.telemetry, pytest.mark.slow]
 
-PROMTOOL_BOUND_S = 240
-NO_PROMTOOL = "promtool is not installed (Debian package: prometheus)"
 NO_PROMETHEUS = "Prometheus is not installed (Debian package: prometheus)"
-
-
-def promtool(*arguments: str) -> None:
-    program = shutil.which("promtool")
-    if program is None:
-        pytest.skip(NO_PROMTOOL)
-    done = subprocess.run([program, *arguments], capture_output=True, text=True, check=False, timeout=PROMTOOL_BOUND_S)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.timeout(PROMTOOL_BOUND_S + 30)

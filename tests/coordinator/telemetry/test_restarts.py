@@ -14,11 +14,10 @@ import pytest
 from amends.v1 import saga_service_pb2
 from amends_coordinator.telemetry.metrics import SAGA_BOUNDS_S
 from scenario.v1.scenario_pb2 import ScenarioInput
-from tests.coordinator.telemetry.evaluation import as_series
+from tests.coordinator.telemetry.evaluation import as_series, promtool
 from tests.coordinator.telemetry.queries import ALERTS, dashboard_queries, recording_rules
 from tests.coordinator.telemetry.scenario import NO
 from tests.coordinator.telemetry.scrape import Samples, scrape, value
-from tests.coordinator.telemetry.test_alerts import promtool
 from tests.support.processes import CHECKOUT, free_port
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps

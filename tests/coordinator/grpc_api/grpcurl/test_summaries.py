@@ -7,12 +7,12 @@ from functools import partial
 import grpc
 import pytest
 
+import amends
 from amends.v1 import operator_service_pb2, registry_service_pb2
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_pb2 import Saga
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.coordinator.grpc_api.grpcurl.clients import by_grpcurl, run
-from tests.coordinator.telemetry.scenario import SOON, locking
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.raw import Reply, raw_steps
@@ -20,7 +20,7 @@ from tests.support.scenarios.sagas import steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.grpcurl, pytest.mark.timeout(120, func_only=True)]
 
-ORDER = steps("a", "b", "c", "d", "e", undo_retry=SOON)
+ORDER = steps("a", "b", "c", "d", "e", undo_retry=amends.Retry(maximum_refusal_count=1))
 DECLINED = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="card declined")
 SHIPPED = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="already shipped")
 DOWN = Reply(code=grpc.StatusCode.UNAVAILABLE, text="vendor down")
@@ -83,8 +83,12 @@ async def test_stuck_saga_shows_its_dead_letter_until_that_is_retried(node, part
 
 
 async def test_waiter_shows_its_locks(node, call):
-    await node.client.start(locking(), ScenarioInput(note="a"), saga_id="holder")
-    await node.client.start(locking(), ScenarioInput(note="a"), saga_id="s")
+    locking = amends.Saga("locking", input=ScenarioInput)
+    locking.lock("note", locking.input.note)
+    locking.wait_for("go", ScenarioInput)
+
+    await node.client.start(locking, ScenarioInput(note="a"), saga_id="holder")
+    await node.client.start(locking, ScenarioInput(note="a"), saga_id="s")
 
     assert (await summary(call))["waitsFor"] == "its locks (note)"
 
