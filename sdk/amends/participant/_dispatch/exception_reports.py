@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
+import traceback
 from collections import Counter
 from dataclasses import replace
 
@@ -19,13 +20,7 @@ from amends._shared.tracing import ExceptionDetails, exception_details_setting, 
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch.exception_chains import exception_chain
-from amends.participant._dispatch.exception_summaries import (
-    SDK_FOLDER,
-    details_text,
-    dev_summary,
-    origin_text,
-    places_of,
-)
+from amends.participant._dispatch.exception_summaries import SDK_FOLDER, details_text, dev_summary, origin_text
 from amends.participant._dispatch.tracing import server_span
 
 TRACEBACK_INTERVAL_S = 3_600.0
@@ -119,5 +114,5 @@ class ExceptionReporter:
 
 def _origin(error: BaseException) -> tuple[object, ...]:
     """Return an exception's type and the places in it and its causes, without messages, which often hold ids."""
-    places = (place for link in exception_chain(error) for place in places_of(link))
-    return type(error), *(place for place in places if not place.filename.startswith(SDK_FOLDER))
+    stack = (place for link in exception_chain(error) for place in traceback.extract_tb(link.__traceback__))
+    return type(error), *((place.filename, place.lineno) for place in stack if SDK_FOLDER not in place.filename)

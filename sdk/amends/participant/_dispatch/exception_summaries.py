@@ -7,7 +7,6 @@ import traceback
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
-from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
@@ -29,20 +28,6 @@ SDK_FOLDER = f"{Path(__file__).parents[2]}{os.sep}"
 
 _MAX_CAUSES = 10  # A chain can have a cycle.
 _STANDARD_LIBRARY = f"{Path(traceback.__file__).parent}{os.sep}"
-
-
-class Place(NamedTuple):
-    """One entry of a traceback."""
-
-    filename: str
-    lineno: int
-    name: str
-
-
-def places_of(error: BaseException) -> list[Place]:
-    """List a traceback, outermost first. `traceback.extract_tb` also reads the source, which is slow in an outage."""
-    entries = traceback.walk_tb(error.__traceback__)
-    return [Place(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in entries]
 
 
 def origin_text(error: BaseException) -> str:
@@ -99,14 +84,14 @@ def _cause_text(error: BaseException) -> str:
     return text
 
 
-def _frames(error: BaseException) -> list[Place]:
+def _frames(error: BaseException) -> list[traceback.FrameSummary]:
     """Return the application's innermost frames, innermost first."""
     bug = _bug_in(error)
-    stack = places_of(error)
+    stack = list(traceback.extract_tb(error.__traceback__))
     if bug is not error:
-        stack += places_of(bug)
+        stack += traceback.extract_tb(bug.__traceback__)
 
-    by_package: dict[str, list[Place]] = {}
+    by_package: dict[str, list[traceback.FrameSummary]] = {}
     for frame in stack:
         installed = INSTALLED_PACKAGE.match(frame.filename)
         is_standard = not installed and frame.filename.startswith(_STANDARD_LIBRARY)
@@ -119,7 +104,7 @@ def _frames(error: BaseException) -> list[Place]:
     return frames[::-1][:FRAME_COUNT]
 
 
-def _place(frame: Place) -> str:
+def _place(frame: traceback.FrameSummary) -> str:
     return f"{_module_name(frame.filename)}.{frame.name} (line {frame.lineno})"
 
 
