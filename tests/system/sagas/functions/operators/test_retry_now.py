@@ -34,12 +34,11 @@ class Order:
 
 @dataclass
 class Vendor:
-    """`loads` has the number of charges in progress as each one began."""
+    """The charges of "left" and "right" succeed only if both are in progress at once."""
 
     is_up: bool = False
     calls: Counter[str] = field(default_factory=Counter)
-    active_count: int = 0
-    loads: list[int] = field(default_factory=list)
+    pair: asyncio.Barrier = field(default_factory=lambda: asyncio.Barrier(2))
 
 
 vendor = Vendor()
@@ -63,11 +62,8 @@ async def charge(order: Order) -> None:
     vendor.calls[order.name] += 1
     if not vendor.is_up or order.name == "broken":
         raise ConnectionError
-
-    vendor.active_count += 1
-    vendor.loads.append(vendor.active_count)
-    await asyncio.sleep(0.05)
-    vendor.active_count -= 1
+    if order.name in ("left", "right"):
+        await vendor.pair.wait()
 
 
 @cloud.step(read_only=True)
@@ -134,14 +130,13 @@ async def test_a_vendor_that_is_still_down_gets_three_calls_and_no_saga_loses_it
     await asyncio.gather(*(handle.result() for handle in handles))
 
 
-async def test_the_load_grows_from_one_call_and_a_broken_saga_stops_nothing(node, cli):
-    await start_failing(node, purchase, *"abcdefg", "broken")
+async def test_a_success_lets_two_sagas_run_at_once_and_a_broken_saga_stops_nothing(node, cli):
+    await start_failing(node, purchase, "left", "right", "first", "broken")
     vendor.is_up = True
 
     output = await cli(RETRY_CHARGES, exit_code=1)
 
-    assert "7 recovered, 0 skipped, 1 still failing" in output
-    assert vendor.loads[:2] == [1, 1]
+    assert "3 recovered, 0 skipped, 1 still failing" in output
 
 
 async def test_a_poll_a_sleep_and_a_wait_keep_their_time(node, cli, operator):
