@@ -16,7 +16,7 @@ import grpc
 from amends._operator.bulk import PacedRun
 from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
-from amends._operator.labels import awaits_retry, is_failing
+from amends._operator.labels import awaits_retry, is_failing, is_launch
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import RunSagaNowRequest
 from amends.v1.saga_pb2 import Intent, Saga
@@ -27,6 +27,7 @@ MAX_FAILURES = 3
 """So many sagas in a row may fail again. One would be too few, because a saga may fail for a reason of its own."""
 OUTCOME_WAIT_S = 30.0
 POLL_S = 0.2
+STILL_FAILING = "STILL_FAILING"
 
 
 class BulkRetry(PacedRun):
@@ -52,12 +53,17 @@ class BulkRetry(PacedRun):
     async def _apply_to(self, saga_id: str) -> None:
         async with self._slots:
             if self._failure_count >= MAX_FAILURES:
-                raise CommandError(f"{MAX_FAILURES} sagas in a row failed again, so the others keep their schedule.")
+                raise CommandError(
+                    f"{MAX_FAILURES} sagas in a row failed again, so the others keep their schedule."
+                    " Another run begins with the same sagas, unless a narrower filter leaves them out."
+                )
 
-            calls = {call.idempotency_key: call for call in await self._calls(saga_id) if awaits_retry(call)}
+            saga = await self._read(saga_id)
+            steps = {call.step for call in saga.intents if self._method in ("", call.method)}
+            calls = {call.idempotency_key: call for call in saga.intents if call.step in steps and awaits_retry(call)}
             if not calls:
                 self.progress.skipped += 1
-            elif error := await self._retry(saga_id, calls):
+            elif error := await self._retry(saga, calls):
                 self.progress.refused[saga_id] = error
                 self._failure_count += 1
             else:
@@ -65,17 +71,15 @@ class BulkRetry(PacedRun):
                 self._failure_count = 0
                 self._slots.release()
 
-    async def _calls(self, saga_id: str) -> list[Intent]:
-        """Return the saga's calls, or those of the steps that the method holds up. An unreadable saga has none."""
+    async def _read(self, saga_id: str) -> Saga:
+        """Return a saga without calls if it is unreadable."""
         response = await self._call_for_saga(self._api.sagas.GetSaga, GetSagaRequest(saga_id=saga_id))
-        intents = [] if isinstance(response, CoordinatorError) else response.saga.intents
-        steps = {intent.step for intent in intents if self._method in ("", intent.method)}
-        return [intent for intent in intents if intent.step in steps]
+        return Saga() if isinstance(response, CoordinatorError) else response.saga
 
-    async def _retry(self, saga_id: str, before: dict[str, Intent]) -> CoordinatorError | None:
+    async def _retry(self, before: Saga, failed: dict[str, Intent]) -> CoordinatorError | None:
         """Return None once none of these calls is failing. A rejection is an answer too."""
         await self._pace()
-        request = RunSagaNowRequest(saga_id=saga_id, failed_calls_only=True)
+        request = RunSagaNowRequest(saga_id=before.saga_id, failed_calls_only=True)
         request.MergeFrom(self._command)
         response = await self._call_for_saga(self._operator.RunSagaNow, request)
         if isinstance(response, CoordinatorError):
@@ -83,15 +87,20 @@ class BulkRetry(PacedRun):
 
         for _ in range(round(OUTCOME_WAIT_S / POLL_S)):
             await asyncio.sleep(POLL_S)
-            calls = [call for call in await self._calls(saga_id) if call.idempotency_key in before]
+            saga = await self._read(before.saga_id)
+            calls = [call for call in saga.intents if call.idempotency_key in failed]
             for call in calls:
-                is_repeated = call.attempt_count > before[call.idempotency_key].attempt_count
+                is_repeated = call.attempt_count > failed[call.idempotency_key].attempt_count
                 if is_repeated and (awaits_retry(call) or call.state == Intent.STATE_PARKED):
                     return _still_failing(call.last_error or call.attempts[-1].status_code)
-            if not any(map(is_failing, calls)):
+
+            # A launch succeeds as soon as a worker takes it. The function may replay for a second, and then fail again.
+            is_running = any(is_launch(call) and call.state == Intent.STATE_WAITING for call in calls)
+            is_replaying = is_running and not saga.suspended and len(saga.intents) == len(before.intents)
+            if not is_replaying and not any(map(is_failing, calls)):
                 return None
         return _still_failing(f"no outcome within {OUTCOME_WAIT_S:g} s")
 
 
 def _still_failing(message: str) -> CoordinatorError:
-    return CoordinatorError(message, reason="STILL_FAILING", status_code=grpc.StatusCode.UNAVAILABLE)
+    return CoordinatorError(message, reason=STILL_FAILING, status_code=grpc.StatusCode.UNAVAILABLE)

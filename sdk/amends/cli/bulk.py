@@ -10,6 +10,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemaining
 from amends._client.filters import Kind, filter_names, option_name
 from amends._operator.bulk import BulkProgress, PacedRun
 from amends._operator.errors import USAGE, CommandError
+from amends._operator.retries import STILL_FAILING
 from amends._shared.formats import LONGEST_ERROR, cut, some_of
 from amends._shared.inputs import clean
 from amends.cli.connection import ADVICE
@@ -69,5 +70,5 @@ def _report_undone(progress: BulkProgress, refusal_limit: int | None) -> None:
     reasons = {error.reason for error in progress.refused.values()}
     for reason in sorted(reasons & ADVICE.keys()):
         typer.echo(f"{reason}: {ADVICE[reason]}", err=True)
-    if progress.done < progress.total:
+    if progress.done < progress.total and STILL_FAILING not in reasons:
         typer.echo("stopped early; run the same command again to continue", err=True)

@@ -2,13 +2,14 @@
 
 import asyncio
 import re
+import threading
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import timedelta
 
 import pytest
 
-from amends import Rejected, Retry, RunningSaga, Saga, Service, Signal, TryLater
+from amends import Rejected, Retry, RunningSaga, Saga, Service, Signal, SyncRunningSaga, TryLater
 from amends._console.pages import sagas as saga_pages
 from amends._operator import retries
 from amends._operator.labels import awaits_retry
@@ -39,6 +40,7 @@ class Vendor:
     is_up: bool = False
     calls: Counter[str] = field(default_factory=Counter)
     pair: asyncio.Barrier = field(default_factory=lambda: asyncio.Barrier(2))
+    may_replay: threading.Event = field(default_factory=threading.Event)
 
 
 vendor = Vendor()
@@ -83,6 +85,16 @@ async def regret(saga: RunningSaga, order: Order) -> None:
     raise Rejected("not wanted")
 
 
+@cloud.saga(timeout=24 * HOUR, retry=TWO_ATTEMPTS, signals=[decision])
+def buggy(saga: SyncRunningSaga, order: Order) -> None:
+    if vendor.calls[order.name]:
+        vendor.may_replay.wait(60)
+    vendor.calls[order.name] += 1
+    if not vendor.is_up:
+        raise KeyError
+    saga.receive(decision)
+
+
 child = Saga("child", input=Order, timeout=9 * HOUR)
 child.pivot("charge", charge(child.input), retry=TWO_ATTEMPTS)
 parent = Saga("parent", input=Order, timeout=24 * HOUR)
@@ -123,6 +135,7 @@ async def test_a_vendor_that_is_still_down_gets_three_calls_and_no_saga_loses_it
         output = await cli(RETRY_CHARGES, exit_code=1)
         assert "6 sagas: 0 recovered, 0 skipped, 3 still failing" in output
         assert "the others keep their schedule" in output
+        assert "run the same command again" not in output
     assert vendor.calls == {"a": 1, "b": 1, "c": 1, "d": 3, "e": 3, "f": 3}
 
     vendor.is_up = True
@@ -137,6 +150,21 @@ async def test_a_success_lets_two_sagas_run_at_once_and_a_broken_saga_stops_noth
     output = await cli(RETRY_CHARGES, exit_code=1)
 
     assert "3 recovered, 0 skipped, 1 still failing" in output
+
+
+async def test_a_function_has_not_recovered_until_it_gets_further(node, cli, operator, monkeypatch):
+    await start_failing(node, buggy, "s")
+
+    with monkeypatch.context() as impatient:
+        impatient.setattr(retries, "OUTCOME_WAIT_S", 0.3)
+        try:
+            assert "0 recovered" in await cli("saga run-now --definition buggy", exit_code=1)
+        finally:
+            vendor.may_replay.set()
+    await operator.once(lambda saga: any(map(awaits_retry, saga.intents)))
+
+    vendor.is_up = True
+    assert "1 recovered" in await cli("saga run-now --definition buggy")
 
 
 async def test_a_poll_a_sleep_and_a_wait_keep_their_time(node, cli, operator):
