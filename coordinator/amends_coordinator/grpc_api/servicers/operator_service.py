@@ -124,7 +124,7 @@ class OperatorService:
         letter_id = checks.letter_id("dead_letter_id", request.dead_letter_id)
         resolution = RESOLUTIONS_BY_NUMBER.get(request.resolution)
         if resolution is None:
-            checks.fault("resolution", f"{_enum_problem(request.resolution)}, for example RESOLUTION_HAPPENED")
+            checks.fault("resolution", "is required: a known value, such as RESOLUTION_HAPPENED")
         if request.HasField("response"):
             checks.size("response", len(request.response.value), limit_bytes=self._payload_limit_bytes)
             if resolution is not Resolution.HAPPENED:
@@ -309,14 +309,10 @@ def _optional_filter(
     return checks.without_nul(name, getattr(request, name)) if request.HasField(name) else None
 
 
-def _enum_problem(number: int) -> str:
-    return f"{number} is not a supported value; use another" if number else "is required"
-
-
 def _hold_key(checks: Checks, request: pb.PlaceHoldRequest | pb.ReleaseHoldRequest) -> HoldKey:
     scope = SCOPES_BY_NUMBER.get(request.scope)
     if scope is None:
-        checks.fault("scope", f"{_enum_problem(request.scope)}, for example SCOPE_PARTICIPANT")
+        checks.fault("scope", "is required: a known value, such as SCOPE_PARTICIPANT")
     elif scope is HoldScope.PARTICIPANT:
         checks.text("target", request.target, NAME, example="payments")
     elif scope is HoldScope.DEFINITION:

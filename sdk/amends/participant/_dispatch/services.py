@@ -106,16 +106,14 @@ def saga_functions_of(services: Iterable[ServedService]) -> list[SagaFunction[An
 
 def descriptors_of(services: Collection[ServedService]) -> descriptor_pb2.FileDescriptorSet:
     """Return the services' files and their imports, dependencies first."""
+    names: dict[str, str] = {}
+    for service in services:
+        for step in service.steps:
+            name = getattr(step.compensation_function, "__name__", "")
+            if name.strip("_").isidentifier():  # not a lambda or `_`
+                names |= {f"{service.name}/{COMPENSATE}{rpc}": name for rpc in step.rpcs}
+
     files = files_of(service.descriptor for service in services)
-    names = {
-        f"{service.name}/{COMPENSATE}{rpc}": name
-        for service in services
-        for step in service.steps
-        if (name := getattr(step.compensation_function, "__name__", ""))
-        .strip("_")
-        .isidentifier()  # not a lambda or `_`
-        for rpc in step.rpcs
-    }
     write_function_names(files, names)
     return files
 
