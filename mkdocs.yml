@@ -55,8 +55,9 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - index.md
   - Start:
+      - index.md
+      - reading-lists.md
       - tutorial/first-saga.md
       - tutorial/crash-recovery.md
       - tutorial/database.md

@@ -129,6 +129,11 @@ def test_readme_is_short():
     assert len(README.read_text("utf-8").split()) < 1000
 
 
+@pytest.mark.parametrize("language", ["python", "console"])
+def test_first_page_opens_with_the_readmes_example(language):
+    assert blocks(DOCS / "index.md", language)[0] == blocks(README, language)[0]
+
+
 def test_readme_quotes_the_tutorials_annotation():
     tutorial = read("tutorial/separate-coordinator.md")
     (annotation,) = blocks(README, "proto")
