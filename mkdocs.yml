@@ -144,7 +144,12 @@ nav:
       - reference/payloads.md
       - reference/settings.md
       - reference/limits.md
-      - reference/operations.md
+      - reference/code-changes.md
+      - reference/ledger.md
+      - reference/retention.md
+      - reference/clusters.md
+      - reference/access.md
+      - reference/repairs.md
       - reference/older-releases.md
       - reference/telemetry.md
       - reference/log-events.md

@@ -1,4 +1,4 @@
-"""Decides which sagas an operator may run again. `docs/reference/operations.md` states the rules for users.
+"""Decides which sagas an operator may run again. `docs/reference/repairs.md` states the rules for users.
 
 A *rerun* is a new saga with the input of a rolled-back one, the *original*. It has a derived id and names the original
 in `Links.original`, so the ledger's unique id allows only one rerun of each saga. A rerun may have a rerun of its own.

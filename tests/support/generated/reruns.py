@@ -1,4 +1,4 @@
-"""The oracle's rules between a saga and its rerun, from docs/reference/operations.md.
+"""The oracle's rules between a saga and its rerun, from docs/reference/repairs.md.
 
 A rerun is first judged as a saga of its own, with the original's steps and tenant. These rules are added:
 

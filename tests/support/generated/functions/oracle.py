@@ -14,7 +14,7 @@
 * `failed-run`: a run failed although its code was correct and its processes were alive.
 * `abort-ignored`: the outcome contradicts an abort's reply, or another pivot began after a stored abort.
 * `cancel-ignored`: a listening function passed its point of no return after a cancellation had been acknowledged.
-* `rerun-unsafe`, `rerun-refused`: see docs/reference/operations.md.
+* `rerun-unsafe`, `rerun-refused`: see docs/reference/repairs.md.
 * `lock-overlap`: the effects of two sagas with one lock are interleaved.
 * `unfinished`, `client-error`: the actors did not get to their end.
 """

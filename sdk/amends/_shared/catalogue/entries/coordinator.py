@@ -112,6 +112,6 @@ INCOMPATIBLE_TYPES = WarningKind(
     "amends.api",
     "the step that calls {subject} has other protobuf types (here) than participant {participant} (there), so a value"
     " could be lost: {types}. Give both the same version, such as by installing the package that matches the server",
-    "The saga and its participant have incompatible [copies of a type](operations.md#copies-of-a-type). Accept this"
+    "The saga and its participant have incompatible [copies of a type](code-changes.md#copies-of-a-type). Accept this"
     " only if neither side ever sets the field. The event is `check the declaration of a step`.",
 )

@@ -159,7 +159,7 @@ CHANGED_WAIT = WarningKind(
     " A running saga may refuse or misread a new sender's signal."
     ' Keep the old sender\'s code for each saga whose definition_version is "{version}"',
     "A running saga keeps its version, so it needs the old signals until it has ended. If old and new code overlap,"
-    " deploy a sender that serves both before the new definition. [Changed waits](operations.md#changed-waits) lists"
+    " deploy a sender that serves both before the new definition. [Changed waits](code-changes.md#changed-waits) lists"
     " the differences that `amends check --against` finds.",
 )
 REPLAY_CANCELS_CALL = WarningKind(
