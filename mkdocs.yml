@@ -12,7 +12,17 @@ validation:
 theme:
   name: material
   font: false
-  features: [content.code.copy, navigation.sections]
+  features: [content.code.copy, navigation.footer, navigation.tabs, toc.integrate]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+
+extra_css:
+  - assets/manual.css
 
 hooks:
   - tools/mkdocs_hooks.py
@@ -37,6 +47,7 @@ plugins:
             merge_init_into_class: true
             separate_signature: true
             show_signature_annotations: true
+            show_bases: false  # many are private
             show_root_heading: true
             show_source: false
             docstring_options:
@@ -48,6 +59,8 @@ markdown_extensions:
   - toc:
       permalink: true
       toc_depth: 4
+  - pymdownx.highlight:
+      pygments_lang_class: true  # manual.css wraps console output
   - pymdownx.superfences:
       custom_fences:
         - name: mermaid
