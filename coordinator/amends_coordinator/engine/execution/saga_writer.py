@@ -146,7 +146,7 @@ class SagaWriter:
         while True:
             began_s = context.clock.elapsed_s()
             try:
-                version = await context.ledger.append(write)
+                version = await context.pacing.write(write.saga.plan.name, partial(context.ledger.append, write))
                 # A write proves that this node is not fenced. On a shared ledger, only heartbeats renew the lease.
                 context.lease.renew(began_s)
                 return version

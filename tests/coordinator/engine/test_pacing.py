@@ -1,0 +1,86 @@
+"""A rarely used saga goes ahead of a burst, but only on a saturated node, and not for long."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from amends.testing import run
+from amends_coordinator.engine.execution.pacing import MAX_PAUSE_S, Pacing
+
+pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
+
+WRITE_S = 0.002
+
+
+class Node:
+    """Eight sagas of a burst write without a break. On a saturated node, the turn after a rare write is long."""
+
+    def __init__(self, *, is_saturated):
+        self.burst_write_count = 0
+        self._is_saturated = is_saturated
+        self._busy_s = 0.0
+        self._pacing = Pacing(self)
+
+    def elapsed_s(self):
+        return asyncio.get_running_loop().time() + self._busy_s
+
+    async def burst_writes_during(self, work):
+        burst = [asyncio.create_task(self._order()) for _ in range(8)]
+        await asyncio.sleep(0.2)
+
+        before_count = self.burst_write_count
+        await work()
+        for task in burst:
+            task.cancel()
+        return self.burst_write_count - before_count
+
+    async def rare_writes(self, count, write_s=WRITE_S):
+        for _ in range(count):
+            await self._pacing.write("sign_up", partial(self._rare_write, write_s))
+
+    async def _rare_write(self, write_s):
+        if self._is_saturated:
+            self._busy_s += 0.0006
+        await asyncio.sleep(write_s)
+
+    async def _order(self):
+        while True:
+            await self._pacing.write("checkout", partial(asyncio.sleep, WRITE_S))
+            self.burst_write_count += 1
+
+
+def burst_writes(work, *, is_saturated):
+    node = Node(is_saturated=is_saturated)
+    return run(lambda: node.burst_writes_during(partial(work, node)))
+
+
+def test_burst_only_finishes_its_begun_writes_while_a_rare_saga_writes():
+    assert burst_writes(lambda node: node.rare_writes(10), is_saturated=True) <= 2 * 8
+
+
+def test_burst_is_not_paused_on_a_node_with_time_to_spare():
+    assert burst_writes(lambda node: node.rare_writes(10), is_saturated=False) >= 9 * 8
+
+
+def test_burst_goes_on_while_a_rare_write_hangs():
+    assert burst_writes(lambda node: node.rare_writes(1, write_s=2 * MAX_PAUSE_S), is_saturated=True) > 1_000
+
+
+def test_burst_goes_on_while_a_rare_saga_waits_for_its_participant():
+    async def slow_step(node):
+        await node.rare_writes(1)
+        await asyncio.sleep(0.1)
+
+    assert burst_writes(slow_step, is_saturated=True) > 0.8 * burst_writes(slow_step, is_saturated=False)
+
+
+def test_steady_rare_sagas_leave_a_burst_three_quarters_of_its_rate():
+    async def steady(node):
+        for _ in range(100):
+            await node.rare_writes(1)
+            await asyncio.sleep(0.02)
+
+    unpaused_count = burst_writes(steady, is_saturated=False)
+
+    assert 0.75 * unpaused_count < burst_writes(steady, is_saturated=True) < unpaused_count
