@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import random
-import re
 import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 
 import aiosqlite
 import pytest
 
 from amends.testing import StuckError, VirtualLoop, WrongLoopError, held, run
-from amends.testing._runtime import external_work
+from amends.testing._runtime import external_work, virtual_time
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.version_matrix]
 
@@ -149,7 +150,17 @@ def collected_afterwards():
     gc.collect()
 
 
-@pytest.mark.usefixtures("collected_afterwards")
+@pytest.fixture
+def steady_machine(monkeypatch):
+    """Measure a run's patience on a clock that advances by 1 ms whenever the loop reads it.
+
+    On the real clock, a stall of 50 ms ends a short patience before the run's tasks have begun, or during its cleanup.
+    """
+    readings_s = itertools.count(step=0.001)
+    monkeypatch.setattr(virtual_time, "time", SimpleNamespace(monotonic=lambda: next(readings_s), sleep=time.sleep))
+
+
+@pytest.mark.usefixtures("collected_afterwards", "steady_machine")
 def test_stuck_task_is_reported_with_its_location() -> None:
 
     async def never_ends() -> None:
@@ -158,16 +169,12 @@ def test_stuck_task_is_reported_with_its_location() -> None:
     async def main() -> None:
         await asyncio.create_task(never_ends(), name="the handler")
 
-    # On a busy machine, a short patience can end before the handler has begun.
-    for patience_s in (0.05, 1, 20):
-        with pytest.raises(StuckError, match=f"{patience_s} real seconds") as stuck:
-            run(main, patience_s=patience_s)
-        if place := re.search(r"the handler: .*test_virtual_time\.py:\d+ in never_ends", str(stuck.value), re.DOTALL):
-            break
-    assert place, stuck.value
+    place = r"the handler: .*test_virtual_time\.py:\d+ in never_ends"
+    with pytest.raises(StuckError, match=r"(?s)0\.05 real seconds.*" + place):
+        run(main, patience_s=0.05)
 
 
-@pytest.mark.usefixtures("collected_afterwards")
+@pytest.mark.usefixtures("collected_afterwards", "steady_machine")
 def test_stuck_cleanup_does_not_hide_the_first_error() -> None:
     go = threading.Event()
 
@@ -181,7 +188,7 @@ def test_stuck_cleanup_does_not_hide_the_first_error() -> None:
         go.set()
 
 
-@pytest.mark.usefixtures("collected_afterwards")
+@pytest.mark.usefixtures("collected_afterwards", "steady_machine")
 def test_busy_loop_is_reported() -> None:
 
     async def main() -> None:
@@ -249,6 +256,7 @@ async def test_run_rejects_a_running_loop() -> None:
         run(main)
 
 
+@pytest.mark.usefixtures("steady_machine")
 def test_stuck_error_reports_the_configured_patience(monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.virtual_time.CLEAN_UP_S", 0.02)
 
