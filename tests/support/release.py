@@ -11,43 +11,49 @@ from pathlib import Path
 
 import pytest
 
-FIRST_RELEASE = "3eac61c"
-SECOND_RELEASE = "bc7ef4f"
-THIRD_RELEASE = "d712eba2"
-FOURTH_RELEASE = "3f679160"
-FIFTH_RELEASE = "8a070b83"
-SIXTH_RELEASE = "e85f68e6"
-SEVENTH_RELEASE = "a056df78"
-EIGHTH_RELEASE = "dfd4f49a"
-NINTH_RELEASE = "a0ba2f35"
-TENTH_RELEASE = "ee3a6388"
+# Two releases have the version 0.1.0.
+RELEASE_0_1_0_FIRST = "3eac61c"
+RELEASE_0_1_0_SECOND = "bc7ef4f"
+RELEASE_0_2_0 = "d712eba2"
+RELEASE_0_3_0 = "3f679160"
+RELEASE_0_4_0 = "8a070b83"
+RELEASE_0_5_0 = "e85f68e6"
+RELEASE_0_6_0 = "a056df78"
+RELEASE_0_7_0 = "dfd4f49a"
+RELEASE_0_8_0 = "a0ba2f35"
+RELEASE_0_9_0 = "ee3a6388"
 RELEASES = (
-    FIRST_RELEASE,
-    SECOND_RELEASE,
-    THIRD_RELEASE,
-    FOURTH_RELEASE,
-    FIFTH_RELEASE,
-    SIXTH_RELEASE,
-    SEVENTH_RELEASE,
-    EIGHTH_RELEASE,
-    NINTH_RELEASE,
-    TENTH_RELEASE,
+    RELEASE_0_1_0_FIRST,
+    RELEASE_0_1_0_SECOND,
+    RELEASE_0_2_0,
+    RELEASE_0_3_0,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
+    RELEASE_0_6_0,
+    RELEASE_0_7_0,
+    RELEASE_0_8_0,
+    RELEASE_0_9_0,
 )
 # CI always samples the last one, so that must be a release whose code differs from this checkout's.
 RELEASE_FIXTURES = [
-    "release",
-    "second_release",
-    "third_release",
-    "fourth_release",
-    "fifth_release",
-    "sixth_release",
-    "seventh_release",
-    "eighth_release",
-    "ninth_release",
-    "tenth_release",
+    "release_0_1_0_first",
+    "release_0_1_0_second",
+    "release_0_2_0",
+    "release_0_3_0",
+    "release_0_4_0",
+    "release_0_5_0",
+    "release_0_6_0",
+    "release_0_7_0",
+    "release_0_8_0",
+    "release_0_9_0",
 ]
 CHECKOUT = Path(__file__).resolve().parents[2]
 TREES = CHECKOUT / ".pytest_tmp" / "releases"
+
+
+def release_fixtures_since(first: str) -> list[str]:
+    """Return the name of a release's fixture, and those of all later releases."""
+    return RELEASE_FIXTURES[RELEASE_FIXTURES.index(first) :]
 
 
 def release_tree(commit: str) -> Path:

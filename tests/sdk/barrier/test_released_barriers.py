@@ -23,7 +23,14 @@ from points.v1.points_pb2_grpc import PointsServiceServicer
 from tests.support.barrier.go_points import SOURCES, built, points_process
 from tests.support.barrier.points_calls import INITIAL_POINTS, PointsDatabase
 from tests.support.ports import CLOSED_ADDRESS
-from tests.support.release import FIRST_RELEASE, RELEASES, SECOND_RELEASE, TENTH_RELEASE, python_path, release_tree
+from tests.support.release import (
+    RELEASE_0_1_0_FIRST,
+    RELEASE_0_1_0_SECOND,
+    RELEASE_0_9_0,
+    RELEASES,
+    python_path,
+    release_tree,
+)
 from tests.support.scenarios.processes import Process, coordinator
 from tests.support.waiting import pause
 
@@ -190,7 +197,7 @@ async def proxied(tmp_path_factory, database):
     assert "Traceback" not in place.log_text(), place.log_text()
 
 
-IN_CI = (CURRENT, FIRST_RELEASE, TENTH_RELEASE)
+IN_CI = (CURRENT, RELEASE_0_1_0_FIRST, RELEASE_0_9_0)
 
 
 @pytest_asyncio.fixture(
@@ -207,7 +214,7 @@ async def is_early_release(request, proxied, database, tmp_path_factory):
     """Put one version of the participant behind the proxy. Yield whether it predates conditional compensations."""
     language, version = request.param
     async with serving(language, version, database, tmp_path_factory) as proxied.proxy.channel:
-        yield version in (FIRST_RELEASE, SECOND_RELEASE)
+        yield version in (RELEASE_0_1_0_FIRST, RELEASE_0_1_0_SECOND)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

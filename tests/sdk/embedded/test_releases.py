@@ -19,7 +19,7 @@ from amends_coordinator.engine.registry.code_check import CodeCheck
 from tests.sdk.embedded import till
 from tests.sdk.embedded.shop import BOUND, QUICK
 from tests.support.processes import spawn
-from tests.support.release import THIRD_RELEASE, python_path, release_tree
+from tests.support.release import RELEASE_0_2_0, python_path, release_tree
 from tests.support.waiting import eventually_blocking
 
 pytestmark = pytest.mark.slow
@@ -106,7 +106,7 @@ def test_check_and_start_up_name_exactly_the_sagas_whose_client_fails(tmp_path):
 
 @pytest.mark.exhaustive
 def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, caplog):
-    with worker(url, "currency", PYTHONPATH=python_path(release_tree(THIRD_RELEASE))) as starts:
+    with worker(url, "currency", PYTHONPATH=python_path(release_tree(RELEASE_0_2_0))) as starts:
         print("JPY\nEUR", file=starts, flush=True)
         eventually_blocking(lambda: is_running(url), what="the older worker runs", bound_s=BOUND.total_seconds())
         eventually_blocking(

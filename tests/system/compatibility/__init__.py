@@ -1,1 +1,1 @@
-"""Programs and data of the first release keep working."""
+"""Programs and data of every release keep working."""

@@ -3,17 +3,18 @@
 import pytest
 
 from tests.support.release import (
-    EIGHTH_RELEASE,
-    FIFTH_RELEASE,
-    FIRST_RELEASE,
-    FOURTH_RELEASE,
-    NINTH_RELEASE,
+    RELEASE_0_1_0_FIRST,
+    RELEASE_0_1_0_SECOND,
+    RELEASE_0_2_0,
+    RELEASE_0_3_0,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
+    RELEASE_0_6_0,
+    RELEASE_0_7_0,
+    RELEASE_0_8_0,
+    RELEASE_0_9_0,
     RELEASE_FIXTURES,
-    SECOND_RELEASE,
-    SEVENTH_RELEASE,
-    SIXTH_RELEASE,
-    TENTH_RELEASE,
-    THIRD_RELEASE,
+    release_fixtures_since,
     release_tree,
 )
 
@@ -23,53 +24,53 @@ def pytest_collectstart(collector):
 
 
 @pytest.fixture(scope="session")
-def release():
-    return release_tree(FIRST_RELEASE)
+def release_0_1_0_first():
+    return release_tree(RELEASE_0_1_0_FIRST)
 
 
 @pytest.fixture(scope="session")
-def second_release():
-    return release_tree(SECOND_RELEASE)
+def release_0_1_0_second():
+    return release_tree(RELEASE_0_1_0_SECOND)
 
 
 @pytest.fixture(scope="session")
-def third_release():
-    return release_tree(THIRD_RELEASE)
+def release_0_2_0():
+    return release_tree(RELEASE_0_2_0)
 
 
 @pytest.fixture(scope="session")
-def fourth_release():
-    return release_tree(FOURTH_RELEASE)
+def release_0_3_0():
+    return release_tree(RELEASE_0_3_0)
 
 
 @pytest.fixture(scope="session")
-def fifth_release():
-    return release_tree(FIFTH_RELEASE)
+def release_0_4_0():
+    return release_tree(RELEASE_0_4_0)
 
 
 @pytest.fixture(scope="session")
-def sixth_release():
-    return release_tree(SIXTH_RELEASE)
+def release_0_5_0():
+    return release_tree(RELEASE_0_5_0)
 
 
 @pytest.fixture(scope="session")
-def seventh_release():
-    return release_tree(SEVENTH_RELEASE)
+def release_0_6_0():
+    return release_tree(RELEASE_0_6_0)
 
 
 @pytest.fixture(scope="session")
-def eighth_release():
-    return release_tree(EIGHTH_RELEASE)
+def release_0_7_0():
+    return release_tree(RELEASE_0_7_0)
 
 
 @pytest.fixture(scope="session")
-def ninth_release():
-    return release_tree(NINTH_RELEASE)
+def release_0_8_0():
+    return release_tree(RELEASE_0_8_0)
 
 
 @pytest.fixture(scope="session")
-def tenth_release():
-    return release_tree(TENTH_RELEASE)
+def release_0_9_0():
+    return release_tree(RELEASE_0_9_0)
 
 
 @pytest.fixture(params=RELEASE_FIXTURES)
@@ -77,13 +78,13 @@ def each_release(request):
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(params=RELEASE_FIXTURES[1:])
+@pytest.fixture(params=release_fixtures_since("release_0_1_0_second"))
 def later_release(request):
     """Each release that has steps written in Python, client-driven sagas and the ADK adapter."""
     return request.getfixturevalue(request.param)
 
 
-@pytest.fixture(params=RELEASE_FIXTURES[2:])
+@pytest.fixture(params=release_fixtures_since("release_0_2_0"))
 def recent_release(request):
     """Each release that also has Pydantic payloads, embedded mode and the LangGraph adapter."""
     return request.getfixturevalue(request.param)

@@ -1,4 +1,4 @@
-"""A program on the first release's SDK. It prints what `run` and `get` return for payloads above 4 MiB."""
+"""A program on the first SDK of 0.1.0. It prints what `run` and `get` return for payloads above 4 MiB."""
 
 import asyncio
 import sys

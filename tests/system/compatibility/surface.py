@@ -20,7 +20,7 @@ from amends_coordinator.telemetry import names
 
 PACKAGES = ("amends", "amends.participant", "amends.barrier", "amends.outbox", "amends.testing")
 LATER_PACKAGES = ("amends.adk", "amends.django", "amends.http", "amends.langgraph")
-"""The first release has none of these."""
+"""The first 0.1.0 release has none of these."""
 
 
 def describe(name, value):

@@ -19,9 +19,9 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.exhaustive]
 
 
 @pytest.fixture
-async def old(tenth_release, postgres_database, tmp_path):
+async def old(release_0_9_0, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
-    node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(tenth_release))
+    node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(release_0_9_0))
     await node.start()
     yield node
     await node.kill()

@@ -50,9 +50,9 @@ yearly = waiting("yearly", 400 * DAY)
 
 
 @pytest.fixture
-async def old(sixth_release, postgres_database, tmp_path):
+async def old(release_0_5_0, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
-    released = python_path(sixth_release)
+    released = python_path(release_0_5_0)
     node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, AMENDS_NODE_NAME="old", PYTHONPATH=released)
     yield node
     await node.kill()

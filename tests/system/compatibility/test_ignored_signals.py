@@ -32,7 +32,7 @@ checkout.wait_for("rest", Event, until=lambda event: is_one_of(event.status, "pa
 checkout.wait_for("tip", Event, until=lambda event: is_one_of(event.status, "paid"), timeout=timedelta(seconds=1))
 
 
-async def test_old_node_finishes_waits_that_have_ignored_signals(sixth_release, postgres_database, tmp_path):
+async def test_old_node_finishes_waits_that_have_ignored_signals(release_0_5_0, postgres_database, tmp_path):
     """The first wait is under way, and the others have not begun. The last gets no answer."""
     await asyncio.to_thread(upgrade, postgres_database)
     async with in_process_coordinator(tmp_path, ledger_url=postgres_database) as new:
@@ -41,7 +41,7 @@ async def test_old_node_finishes_waits_that_have_ignored_signals(sixth_release, 
         await asyncio.gather(*(handle.signal(step, PENDING) for step in ["deposit"] * 12 + ["rest", "rest", "tip"]))
         assert ask(postgres_database, "SELECT format FROM saga") == formats
 
-    released = python_path(sixth_release)
+    released = python_path(release_0_5_0)
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, AMENDS_NODE_NAME="old", PYTHONPATH=released)
     try:
         await old.start()

@@ -42,9 +42,9 @@ async def assert_cancellation_is_not_taken(client, handle, suspensions):
     assert await races.close(handle) == "shipped"
 
 
-async def test_released_node_receives_the_cancellation(seventh_release, postgres_ledger, suspensions, tmp_path):
+async def test_released_node_receives_the_cancellation(release_0_6_0, postgres_ledger, suspensions, tmp_path):
     async with (
-        node_process(tmp_path, postgres_ledger, PYTHONPATH=python_path(seventh_release)) as old,
+        node_process(tmp_path, postgres_ledger, PYTHONPATH=python_path(release_0_6_0)) as old,
         SagaClient(old.address) as old_client,
         in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as new,
         races.serving_steps(new.address),
@@ -55,10 +55,10 @@ async def test_released_node_receives_the_cancellation(seventh_release, postgres
 
 
 @pytest.mark.exhaustive
-async def test_released_worker_continues_the_function(seventh_release, suspensions, tmp_path):
+async def test_released_worker_continues_the_function(release_0_6_0, suspensions, tmp_path):
     async with in_process_coordinator(tmp_path) as node, races.serving_steps(node.address):
         async with serving("functions", races.functions, node.address):
             handle = await start_blocked(node.client, races.cancellable, "order", "ship")
 
-        async with worker_process(tmp_path, node.address, PYTHONPATH=python_path(seventh_release)):
+        async with worker_process(tmp_path, node.address, PYTHONPATH=python_path(release_0_6_0)):
             await assert_cancellation_is_not_taken(node.client, handle, suspensions)

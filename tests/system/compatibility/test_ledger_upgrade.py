@@ -123,12 +123,12 @@ async def test_released_ledger_opens_and_its_sagas_finish(each_release, ledger_u
     assert effects == dict.fromkeys([*SAGAS, "new"], 2)
 
 
-async def test_released_coordinator_never_runs_beside_new_nodes(release, postgres_database, tmp_path):
+async def test_released_coordinator_never_runs_beside_new_nodes(release_0_1_0_first, postgres_database, tmp_path):
     """S7: an application's table keeps `alembic_version` in place, so the release's own schema check passes."""
     url = postgres_database
-    await migrate(url, python_path(release))
+    await migrate(url, python_path(release_0_1_0_first))
     ask(url, "CREATE TABLE application (id integer)")
-    old = coordinator(tmp_path, AMENDS_LEDGER_URL=url, PYTHONPATH=python_path(release))
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=url, PYTHONPATH=python_path(release_0_1_0_first))
     await old.start()
     try:
         with pytest.raises(LedgerSchemaError, match="amends migrate"):

@@ -71,9 +71,9 @@ plain.wait_for("approval", Approval)
 
 
 @pytest.fixture
-async def old(fifth_release, postgres_database, tmp_path):
+async def old(release_0_4_0, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
-    released = python_path(fifth_release)
+    released = python_path(release_0_4_0)
     node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, AMENDS_NODE_NAME="old", PYTHONPATH=released)
     yield node
     await node.kill()
@@ -160,10 +160,10 @@ async def test_outbox_keeps_a_refused_start_until_a_killed_node_is_fenced(old, p
 
 
 @pytest.mark.exhaustive
-async def test_embedded_coordinator_starts_beside_an_old_worker(fifth_release, postgres_database):
+async def test_embedded_coordinator_starts_beside_an_old_worker(release_0_4_0, postgres_database):
     """It migrates the ledger. Only its starts with new options fail, and only until that worker has stopped."""
     command = sys.executable, "-c", OLD_WORKER, postgres_database
-    environment = os.environ | {"PYTHONPATH": python_path(fifth_release)}
+    environment = os.environ | {"PYTHONPATH": python_path(release_0_4_0)}
     pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
 
     async with spawn_async(*command, env=environment, **pipes) as worker:

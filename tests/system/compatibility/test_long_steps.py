@@ -21,8 +21,8 @@ SHORT_GRACES = {"AMENDS_STOP_GRACE_S": "1", "AMENDS_ABORT_GRACE_S": "1"}
 
 
 @pytest.fixture
-def released(tenth_release):
-    return {"PYTHONPATH": python_path(tenth_release)}
+def released(release_0_9_0):
+    return {"PYTHONPATH": python_path(release_0_9_0)}
 
 
 @pytest.fixture

@@ -59,9 +59,9 @@ def waiting(name, seconds):
 
 
 @pytest.fixture
-async def old(second_release, postgres_database, tmp_path):
+async def old(release_0_1_0_second, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
-    node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(second_release))
+    node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(release_0_1_0_second))
     yield node
     await node.kill()
 
@@ -183,7 +183,7 @@ class Capped:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("later_release", ["second_release", "third_release"], indirect=True)
+@pytest.mark.parametrize("later_release", ["release_0_1_0_second", "release_0_2_0"], indirect=True)
 async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_release, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
     old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(later_release))
@@ -214,7 +214,7 @@ async def test_older_node_neither_starts_signals_nor_runs_a_built_saga(later_rel
         assert not (await new.client.get("s")).dead_letters
 
 
-async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(third_release, tmp_path):
+async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(release_0_2_0, tmp_path):
     """S4, S6: it ignores `amends-retry: no`, and must not take the reason beside it for a rejection."""
     api = httpx.MockTransport(lambda request: httpx.Response(402 if request.url.path == "/charges" else 200))
     shop = Service("test.Midway", barrier=False, ignore_database_writes=True)
@@ -236,7 +236,7 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
     twice = Retry(maximum_attempts=2)
     step.step("charge", charge(step.input), retry=twice)
     pivot.pivot("charge", charge(pivot.input), retry=twice)
-    old = coordinator(tmp_path, PYTHONPATH=python_path(third_release))
+    old = coordinator(tmp_path, PYTHONPATH=python_path(release_0_2_0))
 
     await old.start()
     try:
@@ -266,7 +266,7 @@ async def test_older_node_takes_an_action_that_was_refused_midway_for_unknown(th
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("first", ["old", "new"])
-async def test_pinned_version_runs_on_both_nodes(third_release, postgres_database, tmp_path, first):
+async def test_pinned_version_runs_on_both_nodes(release_0_2_0, postgres_database, tmp_path, first):
     """Only a current node fills in `maximum_requested_delay`, which is part of a definition's version."""
     shop = Service("test.Pinned")
 
@@ -293,7 +293,7 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
         return found.definition.steps[0].action.retry.maximum_requested_delay.seconds
 
     await asyncio.to_thread(upgrade, postgres_database)
-    old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(third_release))
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, PYTHONPATH=python_path(release_0_2_0))
     await old.start()
 
     try:
@@ -315,14 +315,14 @@ async def test_pinned_version_runs_on_both_nodes(third_release, postgres_databas
 
 
 @pytest.mark.exhaustive
-async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(fourth_release, ledger_url, tmp_path):
+async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(release_0_3_0, ledger_url, tmp_path):
     child = Saga("child", input=Payment)
     parent = Saga("parent", input=Payment)
     child.sleep("pause", timedelta(milliseconds=1))
     parent.read_only("go", child(parent.input))
 
-    await migrate(ledger_url, python_path(fourth_release))
-    old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(fourth_release))
+    await migrate(ledger_url, python_path(release_0_3_0))
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(release_0_3_0))
     await old.start()
     try:
         async with SagaClient(old.address) as client:
@@ -340,7 +340,7 @@ async def test_only_a_current_node_lists_the_family_that_a_released_node_stored(
 
 
 @pytest.mark.exhaustive
-async def test_failures_that_a_released_node_stored_can_be_filtered(sixth_release, tmp_path):
+async def test_failures_that_a_released_node_stored_can_be_filtered(release_0_5_0, tmp_path):
     """The released node ignores the filters. A list refuses its page, but a rerun filters in the client."""
     ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
     late = Saga("late", input=Payment, timeout=timedelta(milliseconds=200))
@@ -348,8 +348,8 @@ async def test_failures_that_a_released_node_stored_can_be_filtered(sixth_releas
     parent = Saga("parent", input=Payment)
     parent.read_only("go", late(parent.input))
 
-    await migrate(ledger_url, python_path(sixth_release))
-    old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(sixth_release))
+    await migrate(ledger_url, python_path(release_0_5_0))
+    old = coordinator(tmp_path, AMENDS_LEDGER_URL=ledger_url, PYTHONPATH=python_path(release_0_5_0))
     await old.start()
     try:
         async with SagaClient(old.address) as client:

@@ -233,8 +233,8 @@ async def test_only_one_of_two_names_that_start_together_gets_the_ledger(shared_
     assert "in use by the running node" in str(refusals[0])
 
 
-async def test_name_is_kept_beside_an_older_node(shared_url, start, tenth_release):
-    older = await start(shared_url, PRODUCTION, release=tenth_release)
+async def test_name_is_kept_beside_an_older_node(shared_url, start, release_0_9_0):
+    older = await start(shared_url, PRODUCTION, release=release_0_9_0)
     production = await start(shared_url, PRODUCTION, AMENDS_LEASE_TTL_S="60")
     await begin(production)
     with pytest.raises(AssertionError, match=f"'{STAGING}', but .*'{PRODUCTION}'"):
@@ -290,10 +290,10 @@ async def test_held_start_may_name_a_copy_that_looks_like_the_original(url, star
     assert LEDGER_RENAMED in staging.log_text()
 
 
-async def test_rename_under_an_older_release_is_kept(shared_url, start, tenth_release):
+async def test_rename_under_an_older_release_is_kept(shared_url, start, release_0_9_0):
     upgraded = await start(shared_url, PRODUCTION)
     await upgraded.stop()
-    older = await start(shared_url, "store", release=tenth_release)
+    older = await start(shared_url, "store", release=release_0_9_0)
     await begin(older)
 
     upgraded_again = await start(shared_url, "store")
@@ -303,9 +303,9 @@ async def test_rename_under_an_older_release_is_kept(shared_url, start, tenth_re
 
 
 @pytest.mark.sampled(1)
-async def test_variable_that_an_upgrade_lost_can_be_set_again(ledger_url, start, tenth_release):
-    await migrate(ledger_url, python_path(tenth_release))
-    older = await start(ledger_url, PRODUCTION, release=tenth_release)
+async def test_variable_that_an_upgrade_lost_can_be_set_again(ledger_url, start, release_0_9_0):
+    await migrate(ledger_url, python_path(release_0_9_0))
+    older = await start(ledger_url, PRODUCTION, release=release_0_9_0)
     await begin(older)
     await older.stop()
     upgrade(ledger_url)

@@ -105,9 +105,9 @@ async def test_unrelated_services_may_each_have_a_class_of_the_same_name(later_r
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("is_released", [True, False], ids=["second release", "checkout"])
-async def test_programs_that_worked_on_the_second_release_still_do(is_released, second_release, running, tmp_path):
-    path = python_path(second_release if is_released else CHECKOUT)
+@pytest.mark.parametrize("is_released", [True, False], ids=["0.1.0", "checkout"])
+async def test_programs_that_worked_on_0_1_0_still_do(is_released, release_0_1_0_second, running, tmp_path):
+    path = python_path(release_0_1_0_second if is_released else CHECKOUT)
     node = await running(coordinator(tmp_path, PYTHONPATH=path))
     environment = {**os.environ, "PYTHONPATH": path, "REGION": "EU-WEST-1"}
     async with spawn_async(

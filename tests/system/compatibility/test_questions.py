@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(4
 GUESTS = [f"guest-{number}" for number in range(2)]
 
 
-async def test_saga_moves_between_releases_and_keeps_its_replies(eighth_release, postgres_database, tmp_path):
+async def test_saga_moves_between_releases_and_keeps_its_replies(release_0_7_0, postgres_database, tmp_path):
     url = postgres_database  # On SQLite, a release cannot open a ledger with a later revision.
     await asyncio.to_thread(upgrade, url)
     async with in_process_coordinator(tmp_path, ledger_url=url) as node, box_office(node.address):
@@ -24,7 +24,7 @@ async def test_saga_moves_between_releases_and_keeps_its_replies(eighth_release,
         await handle.ask(buy, "ann", event_id="ann", timeout=BOUND)
 
     async with (
-        node_process(tmp_path, url, PYTHONPATH=python_path(eighth_release)) as old,
+        node_process(tmp_path, url, PYTHONPATH=python_path(release_0_7_0)) as old,
         box_office(old.address),
         SagaClient(old.address) as client,
     ):

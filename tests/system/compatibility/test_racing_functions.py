@@ -29,8 +29,8 @@ async def signal_during(client, function, saga_id, call, *names):
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("released_parts", ["node and worker", "node", "worker"])
-async def test_released_behaviour_holds_and_its_histories_replay(released_parts, seventh_release, tmp_path):
-    released = {"PYTHONPATH": python_path(seventh_release)}
+async def test_released_behaviour_holds_and_its_histories_replay(released_parts, release_0_6_0, tmp_path):
+    released = {"PYTHONPATH": python_path(release_0_6_0)}
     ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
     sagas = {"unseen": races.cancellable, "listening": races.cancellable, "paid": races.payable, "rental": races.rental}
 
@@ -75,8 +75,8 @@ async def start_batch(client, prefix):
 
 
 @pytest.mark.exhaustive
-async def test_rolling_upgrade_finishes_every_saga(seventh_release, postgres_database, tmp_path):
-    released = python_path(seventh_release)
+async def test_rolling_upgrade_finishes_every_saga(release_0_6_0, postgres_database, tmp_path):
+    released = python_path(release_0_6_0)
     await migrate(postgres_database, "")
 
     async with (
@@ -124,8 +124,8 @@ async def fall_back(client):
     return handle
 
 
-async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(eighth_release, postgres_database, tmp_path):
-    released = python_path(eighth_release)
+async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(release_0_7_0, postgres_database, tmp_path):
+    released = python_path(release_0_7_0)
     ledger_url = postgres_database  # On SQLite, a release cannot open a ledger with a later revision.
     await asyncio.to_thread(upgrade, ledger_url)
     async with (
@@ -147,9 +147,9 @@ async def test_release_0_7_0_finishes_a_saga_with_a_withdrawn_call(eighth_releas
 
 
 @pytest.mark.exhaustive
-async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_path, caplog):
+async def test_worker_reports_what_a_node_of_0_7_0_ignores(release_0_7_0, tmp_path, caplog):
     async with (
-        node_process(tmp_path, f"sqlite:///{tmp_path / 'ledger.db'}", PYTHONPATH=python_path(eighth_release)) as node,
+        node_process(tmp_path, f"sqlite:///{tmp_path / 'ledger.db'}", PYTHONPATH=python_path(release_0_7_0)) as node,
         serving("functions", races.functions, node.address),
         races.serving_steps(node.address),
         SagaClient(node.address) as client,
@@ -164,8 +164,8 @@ async def test_worker_reports_what_a_node_of_0_7_0_ignores(eighth_release, tmp_p
 
 @pytest.mark.provokes("replay-cancels-call")
 @pytest.mark.exhaustive
-async def test_check_names_a_saga_whose_pending_call_an_upgrade_would_withdraw(eighth_release, tmp_path):
-    released = python_path(eighth_release)
+async def test_check_names_a_saga_whose_pending_call_an_upgrade_would_withdraw(release_0_7_0, tmp_path):
+    released = python_path(release_0_7_0)
     async with (
         node_process(tmp_path, f"sqlite:///{tmp_path / 'ledger.db'}", PYTHONPATH=released) as node,
         worker_process(tmp_path, node.address, PYTHONPATH=released),

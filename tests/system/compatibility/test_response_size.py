@@ -1,4 +1,4 @@
-"""Programs on the first release's SDK, which states no receive limit, read large sagas from an upgraded ledger."""
+"""Programs on the first SDK of 0.1.0, which states no receive limit, read large sagas from an upgraded ledger."""
 
 import asyncio
 import subprocess
@@ -50,40 +50,40 @@ async def input_type(coordinator, *, stated=None):
 
 
 @pytest.mark.sampled(1)
-async def test_migrated_ledger_keeps_whole_responses_unless_told_otherwise(release, ledger_url, tmp_path):
-    await migrate(ledger_url, python_path(release))
+async def test_migrated_ledger_keeps_whole_responses_unless_told_otherwise(release_0_1_0_first, ledger_url, tmp_path):
+    await migrate(ledger_url, python_path(release_0_1_0_first))
     await migrate(ledger_url, "")
     async with serving(tmp_path, ledger_url) as coordinator:
-        assert await run_old_program(release, coordinator) == ["whole", WHOLE]
+        assert await run_old_program(release_0_1_0_first, coordinator) == ["whole", WHOLE]
         assert await input_type(coordinator, stated=4 << 20) == OMITTED
     async with serving(tmp_path, ledger_url, default_response_limit_bytes=4 << 20) as coordinator:
         assert await input_type(coordinator) == OMITTED
 
 
 @pytest.mark.exhaustive
-async def test_ledger_that_is_upgraded_at_startup_keeps_whole_responses(release, tmp_path):
+async def test_ledger_that_is_upgraded_at_startup_keeps_whole_responses(release_0_1_0_first, tmp_path):
     """Only SQLite ledgers are upgraded at startup."""
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
-    await migrate(url, python_path(release))
+    await migrate(url, python_path(release_0_1_0_first))
     async with serving(tmp_path, url) as coordinator:
-        assert await run_old_program(release, coordinator) == ["whole", WHOLE]
+        assert await run_old_program(release_0_1_0_first, coordinator) == ["whole", WHOLE]
     upgrade(url)
     async with serving(tmp_path, url) as coordinator:
         assert await input_type(coordinator) == WHOLE
 
 
 @pytest.mark.exhaustive
-async def test_second_releases_ledger_keeps_the_default(second_release, ledger_url, tmp_path):
-    await migrate(ledger_url, python_path(second_release))
+async def test_ledger_of_the_second_0_1_0_keeps_the_default(release_0_1_0_second, ledger_url, tmp_path):
+    await migrate(ledger_url, python_path(release_0_1_0_second))
     await asyncio.to_thread(upgrade, ledger_url)
     async with serving(tmp_path, ledger_url) as coordinator:
         assert await input_type(coordinator) == OMITTED
 
 
-async def test_new_ledger_serves_the_old_sdk_only_with_the_setting(release, tmp_path):
+async def test_new_ledger_serves_the_old_sdk_only_with_the_setting(release_0_1_0_first, tmp_path):
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
     upgrade(url)
     async with serving(tmp_path, url) as coordinator:
         assert await input_type(coordinator) == OMITTED
     async with serving(tmp_path, url, default_response_limit_bytes=64 << 20) as coordinator:
-        assert await run_old_program(release, coordinator) == ["whole", WHOLE]
+        assert await run_old_program(release_0_1_0_first, coordinator) == ["whole", WHOLE]

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.crash]
 async def test_resumed_run_neither_erases_nor_doubles_an_effect(released, request, tmp_path):
     """S2, S4."""
     store = Store()
-    tree = request.getfixturevalue("second_release") if released else CHECKOUT
+    tree = request.getfixturevalue("release_0_1_0_second") if released else CHECKOUT
 
     async with in_process_coordinator(tmp_path, abort_grace_s=0.1) as node:
         server = ParticipantServer("store", coordinator=node.address)

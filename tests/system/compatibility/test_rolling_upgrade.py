@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.ledger.servers import ask
 from tests.support.processes import CHECKOUT, spawn_async
-from tests.support.release import RELEASE_FIXTURES, migrate, python_path
+from tests.support.release import migrate, python_path, release_fixtures_since
 from tests.support.scenarios.processes import Process, coordinator
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -17,7 +17,7 @@ PROGRAM = "tests.system.compatibility.unchanged_program"
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("later_release", RELEASE_FIXTURES[3:], indirect=True)
+@pytest.mark.parametrize("later_release", release_fixtures_since("release_0_3_0"), indirect=True)
 async def test_each_node_finishes_the_sagas_of_the_other(later_release, postgres_database, tmp_path):
     released = {"PYTHONPATH": python_path(later_release)}
 

@@ -17,9 +17,9 @@ from tests.system.compatibility import driven_orders
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
 
 
-async def test_released_sdk_drives_this_coordinator(second_release, tmp_path, monkeypatch):
+async def test_released_sdk_drives_this_coordinator(release_0_1_0_second, tmp_path, monkeypatch):
     traffic = Traffic(monkeypatch)
-    environment = {**os.environ, "PYTHONPATH": python_path(second_release)}
+    environment = {**os.environ, "PYTHONPATH": python_path(release_0_1_0_second)}
     async with in_process_coordinator(tmp_path) as node:
         command = (sys.executable, "-m", driven_orders.__name__, node.address)
         async with spawn_async(*command, cwd=CHECKOUT, env=environment, stdout=subprocess.PIPE) as process:
@@ -28,11 +28,11 @@ async def test_released_sdk_drives_this_coordinator(second_release, tmp_path, mo
     assert not traffic.starts
 
 
-async def test_this_sdk_drives_the_released_coordinator(second_release, tmp_path, monkeypatch):
+async def test_this_sdk_drives_the_released_coordinator(release_0_1_0_second, tmp_path, monkeypatch):
     hellos = []
     capacity_in = StartStream._capacity_in
     monkeypatch.setattr(StartStream, "_capacity_in", lambda *both: hellos.append(both[1]) or capacity_in(*both))
-    node = coordinator(tmp_path, PYTHONPATH=python_path(second_release))
+    node = coordinator(tmp_path, PYTHONPATH=python_path(release_0_1_0_second))
     await node.start()
     try:
         await driven_orders.main(node.address)

@@ -59,9 +59,9 @@ async def flow(saga: RunningSaga, job: Job) -> None:
 
 
 @pytest.fixture
-async def old(seventh_release, postgres_database, tmp_path):
+async def old(release_0_6_0, postgres_database, tmp_path):
     await asyncio.to_thread(upgrade, postgres_database)
-    released = python_path(seventh_release)
+    released = python_path(release_0_6_0)
     node = coordinator(tmp_path, AMENDS_LEDGER_URL=postgres_database, AMENDS_NODE_NAME="old", PYTHONPATH=released)
     await node.start()
     yield node

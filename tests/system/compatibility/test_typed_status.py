@@ -53,12 +53,12 @@ async def play_round(node, number):
     return status
 
 
-async def test_released_node_hides_the_value_until_the_next_wait(postgres_database, tmp_path, tenth_release):
+async def test_released_node_hides_the_value_until_the_next_wait(postgres_database, tmp_path, release_0_9_0):
     await asyncio.to_thread(upgrade, postgres_database)
 
     async with running_fleet(postgres_database, tmp_path) as fleet:
         first = await play_round(fleet.new_node(), 1)
-        at_old_node = await play_round(fleet.new_node(PYTHONPATH=python_path(tenth_release)), 2)
+        at_old_node = await play_round(fleet.new_node(PYTHONPATH=python_path(release_0_9_0)), 2)
 
         reader = await fleet.add_node()
         async with SagaClient(reader.address) as client:

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.support.release import CHECKOUT, RELEASE_FIXTURES, python_path
+from tests.support.release import CHECKOUT, python_path, release_fixtures_since
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -18,7 +18,7 @@ def calls_of(tree, role, ledger_url):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("recent_release", RELEASE_FIXTURES[6:], indirect=True)
+@pytest.mark.parametrize("recent_release", release_fixtures_since("release_0_6_0"), indirect=True)
 def test_released_history_replays_without_repeating_a_step(recent_release, ledger_url):
     assert calls_of(recent_release, "begin", ledger_url) == [
         f"{saga_id} {call}"

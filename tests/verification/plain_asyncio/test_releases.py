@@ -13,11 +13,11 @@ import pytest
 from amends.testing import run
 from tests.support.release import (
     CHECKOUT,
-    EIGHTH_RELEASE,
-    NINTH_RELEASE,
+    RELEASE_0_6_0,
+    RELEASE_0_7_0,
+    RELEASE_0_8_0,
+    RELEASE_0_9_0,
     RELEASES,
-    SEVENTH_RELEASE,
-    TENTH_RELEASE,
     python_path,
     release_tree,
 )
@@ -45,7 +45,7 @@ ANY_END = dict.fromkeys(
     ("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "warnings", "end_s"), ne
 )
 ACCEPTED_SINCE = {
-    TENTH_RELEASE: [
+    RELEASE_0_9_0: [
         Change(
             "A refused gRPC connection has sent nothing, so `rejects=` applies, and the saga takes another path.",
             situations.met_refused_connection,
@@ -95,7 +95,7 @@ DRAWS = [
 CI_SEEDS = range(160)
 WEEKLY_SEEDS = [range(start, start + 160) for start in (160, 320, 480)]
 
-COMMITS = {"0.6.0": SEVENTH_RELEASE, "0.7.0": EIGHTH_RELEASE, "0.8.0": NINTH_RELEASE}
+COMMITS = {"0.6.0": RELEASE_0_6_0, "0.7.0": RELEASE_0_7_0, "0.8.0": RELEASE_0_8_0}
 MISSING_KINDS = {"0.6.0": {"reminder", "try_call", "race", "undo", *SAVEPOINTS}, "0.7.0": {*SAVEPOINTS}}
 """The kinds of node that need a method or an option which the release lacks."""
 
@@ -154,7 +154,7 @@ def test_seeds_of_ci_find_the_breaks_of_0_9_0():
     """They find each break although the list of accepted changes names its cure, which has the other direction."""
     accepted = ACCEPTED_SINCE.get(RELEASES[-1], [])
 
-    comparisons = compare(release_tree(NINTH_RELEASE), release_tree(TENTH_RELEASE), CI_SEEDS)
+    comparisons = compare(release_tree(RELEASE_0_8_0), release_tree(RELEASE_0_9_0), CI_SEEDS)
 
     seeds_by_break = {
         name: [
@@ -213,7 +213,7 @@ def explains_a_change(report):
 @pytest.mark.parametrize("program", [PAYS_BOTH_PROVIDERS, SLEEPS_THROUGH_AN_OUTAGE], ids=["race", "outage"])
 def test_comparison_finds_a_silent_bug_of_0_7_0(program):
     expected = run(partial(PlainBackend().run, program))
-    (released,) = rehearse_under(release_tree(EIGHTH_RELEASE), [program])
+    (released,) = rehearse_under(release_tree(RELEASE_0_7_0), [program])
 
     assert outcome_differences(expected, released)
     assert released.reports == []
