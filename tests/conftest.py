@@ -57,6 +57,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "invariant(*ids): the guarantees that the test checks, such as S4 or O1")
+
     for marker in (*config.getoption("suite"), *config.getoption("without_suite")):
         if not _modules_with(marker):
             raise pytest.UsageError(f"unknown suite: no test module uses pytest.mark.{marker}")

@@ -13,8 +13,8 @@ from tests.support.waiting import pause
 pytestmark = [pytest.mark.security, pytest.mark.slow]
 
 
+@pytest.mark.invariant("S9")
 async def test_first_team_cannot_read_the_saga_that_reuses_its_id(site):
-    """S9."""
     async with two_teams(site, retention_s=0.5, delete_after_s=3, sweep_interval_s=0.1) as teams:
         request = GetSagaRequest(saga_id="o-1")
 

@@ -103,8 +103,9 @@ async def test_response_metadata_and_trailers(channel, handler):
     ],
     ids=["wrapped", "wrapped and empty", "from an older barrier", "the compensation's own"],
 )
+@pytest.mark.invariant("S4")
 async def test_recovered_response_is_never_a_success(body, trailers, recovered):
-    """S4."""
+    """A compensation that only fetches the action's response from the barrier has undone nothing yet."""
 
     async def transport(*_):
         return body, trailers

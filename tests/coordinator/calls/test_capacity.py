@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+import pytest
+
 from amends_coordinator.calls.backpressure import FREE_CALLS, RAMP_CALLS, STARVED_CALLS
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.participants import CallRequest
@@ -98,8 +100,8 @@ async def test_a_full_instance_does_not_keep_others_waiting() -> None:
     assert late.begun == ["s-3"]
 
 
+@pytest.mark.invariant("L2")
 async def test_participants_have_capacities_of_their_own() -> None:
-    """L2."""
     directory = Directory()
     async with (
         listening(BlockingServer()) as hung,
@@ -121,8 +123,8 @@ async def test_participants_have_capacities_of_their_own() -> None:
         await asyncio.gather(*made, return_exceptions=True)
 
 
+@pytest.mark.invariant("L2")
 async def test_waiting_call_for_a_removed_service_is_not_sent() -> None:
-    """L2."""
     directory = Directory()
     async with listening(BlockingServer()) as desk, caller_of(directory) as participants:
         directory.add("1", desk.address, capacity=1)

@@ -64,8 +64,8 @@ async def test_http_404_after_the_handler_started_is_unknown(transport):
 
 
 @pytest.mark.parametrize("status", [200, 204, 302, 400, 401, 403, 404, 409, 412, 413, 429, 444, 501, 503])
+@pytest.mark.invariant("S4")
 async def test_bare_http_status_is_unknown(transport, status):
-    """S4."""
     async with proxied(Inventory(), location=f"return {status};") as call:
         assert (await call()).outcome is Outcome.UNKNOWN
 
@@ -164,8 +164,8 @@ async def test_loopback_bypasses_proxy_variables(monkeypatch, variable):
             assert (await registry.next_registered()).instance.instance_id == server.instance_id
 
 
+@pytest.mark.invariant("L1")
 async def test_registration_survives_502_and_reload(caplog):
-    """L1."""
     registry = Registry(lease=timedelta(seconds=0.3))
     async with serving_registry(registry) as port:
         pass

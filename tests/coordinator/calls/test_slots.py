@@ -89,8 +89,9 @@ async def test_first_call_on_a_cold_channel_keeps_its_attempt(caller, directory,
     assert (await caller.attempt(CALL, caller.reserve(CALL))).outcome is Outcome.SUCCEEDED
 
 
+@pytest.mark.invariant("S13")
 async def test_slow_connection_takes_the_attempts_back(caller, directory):
-    """S13."""
+    """Calls that hold a slot while their connection never opens count as not sent, and wait for a slot again."""
     with dead_address(accepts=True) as address:
         directory.add("1", address)
         slots = [caller.reserve(CALL) for _ in range(MAX_UNCONNECTED_SLOTS)]
@@ -100,8 +101,8 @@ async def test_slow_connection_takes_the_attempts_back(caller, directory):
         assert caller.reserve(CALL, waited_s=0).waits_for == "a connection to desk"
 
 
+@pytest.mark.invariant("S13", "L1")
 async def test_call_waits_for_a_failed_channel_without_an_attempt_and_then_is_not_sent(caller, directory, clock):
-    """S13, L1."""
     with dead_address(accepts=False) as address:
         directory.add("1", address)
         await eventually(lambda: has_failed(caller, directory), what="the connection is refused")

@@ -44,8 +44,8 @@ def test_action_in_flight_is_retried_after_a_crash() -> None:
     assert saga.intents[0].spent_us == 5 * SECOND
 
 
+@pytest.mark.invariant("S12", "L1")
 def test_backoff_survives_a_crash() -> None:
-    """S12, L1."""
     play(
         saga_of(step("reserve"), timeout_s=1000),
         """
@@ -61,8 +61,8 @@ def test_backoff_survives_a_crash() -> None:
     )
 
 
+@pytest.mark.invariant("S2", "L1")
 def test_compensation_in_flight_is_retried_after_a_crash() -> None:
-    """S2, L1."""
     play(
         saga_of(step("order"), step("reserve")),
         """
@@ -86,8 +86,8 @@ def test_compensation_in_flight_is_retried_after_a_crash() -> None:
     )
 
 
+@pytest.mark.invariant("S2")
 def test_lookup_in_flight_is_retried_after_a_crash() -> None:
-    """S2."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2))),
         """
@@ -102,8 +102,8 @@ def test_lookup_in_flight_is_retried_after_a_crash() -> None:
     )
 
 
+@pytest.mark.invariant("S6", "S12")
 def test_pivot_is_retried_after_a_crash_despite_the_timeout() -> None:
-    """S6, S12."""
     play(
         saga_of(step("reserve"), pivot("ship"), timeout_s=10),
         """
@@ -123,8 +123,8 @@ def test_pivot_is_retried_after_a_crash_despite_the_timeout() -> None:
     )
 
 
+@pytest.mark.invariant("S4", "S12")
 def test_adoption_after_the_deadline_compensates_the_action_in_flight() -> None:
-    """S4, S12."""
     play(
         saga_of(step("reserve", needs_response=False), timeout_s=10),
         """
@@ -161,8 +161,8 @@ def test_adoption_after_the_deadline_runs_one_lookup() -> None:
     assert [intent.attempt for intent in saga.intents] == [1, 1, 1]
 
 
+@pytest.mark.invariant("S4")
 def test_lookup_continues_after_the_timeout() -> None:
-    """S4."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), timeout_s=3),
         """
@@ -206,8 +206,8 @@ def test_timeout_waits_for_the_call_in_flight() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_refusal_during_rollback_needs_no_compensation() -> None:
-    """S4."""
     for said, state in (("UNIMPLEMENTED", "DROPPED"), ("not sent", "DROPPED"), ("NOT_FOUND", "REJECTED")):
         play(
             saga_of(step("reserve"), timeout_s=10),
@@ -223,8 +223,8 @@ def test_refusal_during_rollback_needs_no_compensation() -> None:
         )
 
 
+@pytest.mark.invariant("S4")
 def test_timeout_drops_an_unsent_action() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve"), timeout_s=2),
         """
@@ -241,8 +241,8 @@ def test_timeout_drops_an_unsent_action() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S5")
 def test_timeout_drops_a_read_only_step_when_its_attempt_ends() -> None:
-    """S5."""
     play(
         saga_of(step("reserve"), read("check"), timeout_s=10),
         """
@@ -260,8 +260,8 @@ def test_timeout_drops_a_read_only_step_when_its_attempt_ends() -> None:
     )
 
 
+@pytest.mark.invariant("S6")
 def test_timeout_past_the_point_of_no_return_opens_one_dead_letter() -> None:
-    """S6."""
     saga = play(
         saga_of(retriable("capture"), timeout_s=10),
         """
@@ -279,8 +279,8 @@ def test_timeout_past_the_point_of_no_return_opens_one_dead_letter() -> None:
     assert saga.state is SagaState.RUNNING
 
 
+@pytest.mark.invariant("S4")
 def test_saga_started_after_its_deadline_makes_no_call() -> None:
-    """S4."""
     play(
         saga_of(step("reserve"), timeout_s=10),
         """
@@ -290,16 +290,16 @@ def test_saga_started_after_its_deadline_makes_no_call() -> None:
     )
 
 
+@pytest.mark.invariant("S10")
 def test_saga_deadline_caps_actions_only_before_the_pivot() -> None:
-    """S10."""
     first = decide(saga_of(step("reserve"), pivot("ship"), timeout_s=3), Started(at(0)))
     assert first.instructions[0] == CallAction(StepName("reserve"), 1, at(3).now)
     second = decide(first.saga, AttemptEnded(at(1), StepName("reserve"), Direction.ACTION, 1, answer("OK")))
     assert second.instructions[0] == CallAction(StepName("ship"), 1, at(6).now)
 
 
+@pytest.mark.invariant("S10")
 def test_compensation_gets_its_full_timeout() -> None:
-    """S10."""
     first = decide(saga_of(step("reserve"), step("pay"), timeout_s=3), Started(at(0)))
     second = decide(first.saga, AttemptEnded(at(1), StepName("reserve"), Direction.ACTION, 1, answer("OK")))
     third = decide(second.saga, AttemptEnded(at(4), StepName("pay"), Direction.ACTION, 1, answer("NOT_FOUND")))
@@ -308,8 +308,9 @@ def test_compensation_gets_its_full_timeout() -> None:
     assert third.instructions[0] == CallCompensation(StepName("reserve"), 1, at(9).now)
 
 
+@pytest.mark.invariant("L1")
 def test_overdue_call_causes_no_busy_loop() -> None:
-    """L1."""
+    """After the saga's timeout, the saga is next due when the grace period of its call in flight ends."""
     saga = play(
         saga_of(step("reserve"), timeout_s=10),
         """

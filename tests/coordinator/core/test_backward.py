@@ -15,8 +15,8 @@ from tests.support.core.stories import answer, play
 pytestmark = pytest.mark.unit
 
 
+@pytest.mark.invariant("S4", "S5")
 def test_rejection_compensates_earlier_steps_in_reverse() -> None:
-    """S4, S5."""
     saga = play(
         saga_of(step("order"), step("reserve"), pivot("ship")),
         """
@@ -79,8 +79,8 @@ def test_unsealed_refusal_after_unknown_is_compensated() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_sealed_refusal_after_unknown_needs_no_compensation() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve")),
         """
@@ -126,8 +126,8 @@ def test_sealed_lookup_proves_that_nothing_happened() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_not_found_with_executed_no_proves_nothing() -> None:
-    """S4."""
     play(
         saga_of(step("reserve", lookup=True, by_key=True, budget=retry(total_s=2))),
         """
@@ -152,8 +152,8 @@ def test_not_found_with_executed_no_proves_nothing() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_unsealed_not_found_leads_to_compensation_by_key() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, by_key=True, budget=retry(total_s=2))),
         """
@@ -266,8 +266,8 @@ def test_step_that_requests_an_abort_is_compensated() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_read_only_step_can_request_an_abort() -> None:
-    """S4."""
     play(
         saga_of(step("reserve"), read("check"), pivot("ship")),
         """
@@ -284,8 +284,8 @@ def test_read_only_step_can_request_an_abort() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_unsettled_read_only_step_counts_as_rejected() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve"), read("check")),
         """
@@ -307,8 +307,8 @@ def test_unsettled_read_only_step_counts_as_rejected() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S5")
 def test_compensation_order_holds_across_a_read_only_step() -> None:
-    """S5."""
     play(
         saga_of(step("order"), read("check"), step("reserve"), read("weigh")),
         """
@@ -362,8 +362,8 @@ def test_pivot_rejected_by_its_sealed_lookup_is_undone() -> None:
     )
 
 
+@pytest.mark.invariant("S8")
 def test_late_answers_are_dropped() -> None:
-    """S8."""
     saga = play(
         saga_of(step("reserve", budget=retry(total_s=60))),
         """
@@ -401,8 +401,8 @@ def test_late_answers_are_dropped() -> None:
         ("DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "it said DEADLINE_EXCEEDED"),
     ],
 )
+@pytest.mark.invariant("S8")
 def test_failure_records_the_first_cause(said: str, reason: str, status_code: str, message: str) -> None:
-    """S8."""
     saga = decide(saga_of(step("reserve", needs_response=False, budget=retry(total_s=2))), Started(at(0))).saga
     saga = decide(saga, AttemptEnded(at(3), StepName("reserve"), Direction.ACTION, 1, answer(said))).saga
     assert saga.failure == Failure(
@@ -410,8 +410,8 @@ def test_failure_records_the_first_cause(said: str, reason: str, status_code: st
     )
 
 
+@pytest.mark.invariant("S11")
 def test_lookup_and_compensation_responses_are_stored() -> None:
-    """S11."""
     saga = play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), read("check")),
         """

@@ -11,8 +11,8 @@ from tests.support.core.stories import play
 pytestmark = pytest.mark.unit
 
 
+@pytest.mark.invariant("S1", "S4")
 def test_binding_failure_rejects_an_action_and_parks_a_compensation() -> None:
-    """S1, S4."""
     saga = play(
         saga_of(step("order"), step("reserve")),
         """
@@ -56,8 +56,8 @@ def test_lookup_that_cannot_be_built_proves_nothing() -> None:
     )
 
 
+@pytest.mark.invariant("S6")
 def test_binding_failure_rejects_a_pivot_and_parks_a_retriable_step() -> None:
-    """S6."""
     play(
         saga_of(step("reserve"), pivot("ship")),
         """

@@ -105,8 +105,8 @@ def test_time_and_delay_are_charged() -> None:
     assert spent.spent is True
 
 
+@pytest.mark.invariant("L1")
 def test_refusals_and_wiring_faults_count_but_unknown_outcomes_do_not() -> None:
-    """L1."""
     plan = retry(total_s=1000, refusals=2)
     for outcome in (Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT):
         answer = AttemptResult(outcome=outcome)
@@ -118,8 +118,8 @@ def test_refusals_and_wiring_faults_count_but_unknown_outcomes_do_not() -> None:
     assert unknown.spent is False
 
 
+@pytest.mark.invariant("L1")
 def test_unsent_attempts_stall_a_call_without_spending_its_budget() -> None:
-    """L1."""
     plan = retry(total_s=4)
     intent = replace(an_intent(), spent_us=3 * SECOND, unsent_us=2 * SECOND)
     charged = charge(intent, plan, NOT_SENT, at(1))
@@ -140,8 +140,9 @@ def test_retry_info_is_obeyed_up_to_the_cap(asked_s: int | None, waits_s: int) -
     assert charge(an_intent(), retry(maximum_s=8), answer, at(0)).delay_us == waits_s * SECOND
 
 
+@pytest.mark.invariant("L1")
 def test_backward_clock_refunds_nothing() -> None:
-    """L1."""
+    """An attempt that seems to end before it began still spends its backoff from the retry budget."""
     charged = charge(an_intent(started=50 * SECOND), retry(), UNKNOWN, at(40))
     assert charged.spent_us == charged.delay_us
 
@@ -167,8 +168,8 @@ def test_try_later_after_a_long_outage_gets_a_whole_budget():
     assert charged.spent_us == charged.delay_us
 
 
+@pytest.mark.invariant("S12")
 def test_wait_for_a_slot_costs_no_budget_and_is_an_outage_only_while_the_participant_is_silent() -> None:
-    """S12."""
     waited = structs.replace(at(1), queued_us=50 * SECOND, silent_us=3 * SECOND)
     charged = charge(an_intent(), ACTION_RETRY, UNKNOWN, waited)
     plain = charge(an_intent(), ACTION_RETRY, UNKNOWN, at(1))

@@ -22,8 +22,8 @@ pytestmark = pytest.mark.unit
 SHIP = child(step("ship"))
 
 
+@pytest.mark.invariant("S3")
 def test_parent_waits_until_its_child_commits() -> None:
-    """S3."""
     saga = play(
         saga_of(SHIP),
         """
@@ -64,8 +64,8 @@ def test_report_may_overtake_the_answer_of_the_start() -> None:
     )
 
 
+@pytest.mark.invariant("S2")
 def test_start_keeps_its_id_unless_an_unrelated_saga_has_it() -> None:
-    """S2."""
     play(
         saga_of(SHIP),
         """
@@ -264,8 +264,8 @@ def test_parked_call_keeps_the_output_and_ignores_an_older_report() -> None:
     assert saga.intent("ship", ACTION).response == b"output"
 
 
+@pytest.mark.invariant("S4")
 def test_invalid_input_is_a_rejection() -> None:
-    """S4."""
     play(
         saga_of(SHIP),
         """
@@ -295,8 +295,8 @@ def test_invalid_input_after_an_unknown_start_is_unproven() -> None:
     )
 
 
+@pytest.mark.invariant("S3")
 def test_detached_and_best_effort_children_never_stop_the_parent() -> None:
-    """S3."""
     play(
         saga_of(child(retriable("audit"), detached=True), replace(child(retriable("mail")), best_effort=True)),
         """
@@ -332,8 +332,8 @@ def test_compensated_parent_stays_due_while_a_child_runs() -> None:
     assert saga.due_time is not None
 
 
+@pytest.mark.invariant("L2")
 def test_nested_fan_outs_share_the_room_for_descendants() -> None:
-    """L2."""
     link = Parent(saga_id="root", step="order", is_awaited=False, room=7)
     fits, too_large = (with_links(saga_of(SHIP.fanned_out(1, lambda _, n=n: n)), link) for n in (3, 8))
     saga = play(

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.unit
 PARENT = Parent(saga_id="root", step="order", is_awaited=True)
 
 
+@pytest.mark.invariant("L1")
 def test_child_stays_due_until_its_parent_has_the_outcome() -> None:
-    """L1."""
     saga = play(
         with_links(saga_of(step("pay")), PARENT),
         """
@@ -42,8 +42,8 @@ def test_child_stays_due_until_its_parent_has_the_outcome() -> None:
     assert saga.links.reported == "COMMITTED"
 
 
+@pytest.mark.invariant("S4")
 def test_failed_rollback_is_reported_but_is_no_rejection() -> None:
-    """S4."""
     saga = play(
         with_links(saga_of(step("pay", budget=retry(refusals=1)), step("ship")), PARENT),
         """
@@ -85,8 +85,8 @@ def test_need_for_an_operator_passes_through_each_generation() -> None:
     assert result_of(saga).message == "the child needs an operator"
 
 
+@pytest.mark.invariant("L1")
 def test_each_dead_letter_asks_for_one_notice() -> None:
-    """L1."""
     saga = saga_of(retriable("mail", budget=retry(refusals=1)))
     saga = play(
         with_links(structs.replace(saga, plan=replace(saga.plan, on_dead_letter=DEFINITION)), None),

@@ -61,8 +61,8 @@ TWO_DONE_THIRD_REFUSED = """
 """
 
 
+@pytest.mark.invariant("S4", "S5")
 def test_continue_compensates_older_steps_past_a_parked_one() -> None:
-    """S4, S5."""
     saga = play(
         saga_of(step("order"), step("reserve"), step("pay")),
         TWO_DONE_THIRD_REFUSED
@@ -80,8 +80,8 @@ def test_continue_compensates_older_steps_past_a_parked_one() -> None:
     assert saga.compensations_owed == 1
 
 
+@pytest.mark.invariant("S5")
 def test_halt_blocks_older_compensations() -> None:
-    """S5."""
     saga = play(
         saga_of(step("order"), step("reserve"), step("pay"), policy=FailurePolicy.HALT),
         TWO_DONE_THIRD_REFUSED
@@ -96,8 +96,8 @@ def test_halt_blocks_older_compensations() -> None:
     assert saga.compensations_owed == 2
 
 
+@pytest.mark.invariant("S5", "L1")
 def test_stalled_compensation_stays_owed_without_blocking() -> None:
-    """S5, L1."""
     saga = play(
         saga_of(step("order"), step("reserve"), step("pay")),
         TWO_DONE_THIRD_REFUSED.replace("DEADLINE_EXCEEDED", "not sent")
@@ -150,8 +150,8 @@ def test_wiring_faults_spend_the_budget() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S6")
 def test_wiring_fault_parks_a_retriable_step() -> None:
-    """S6."""
     play(
         saga_of(retriable("capture")),
         """
@@ -290,8 +290,8 @@ def test_third_answer_that_nothing_is_left_to_undo_is_believed(code: str) -> Non
     [{"budget": retry(total_s=100, refusals=1)}, {"budget": retry(total_s=4)}, {"budget": PATIENT, "window_s": 4}],
     ids=["refusals", "time", "idempotency window"],
 )
+@pytest.mark.invariant("L1")
 def test_first_answer_that_nothing_is_left_to_undo_is_believed_if_no_retry_is_left(options) -> None:
-    """L1."""
     saga = play(
         saga_of(step("reserve", **options), read("check")),
         STALE_AFTER_AN_ERROR

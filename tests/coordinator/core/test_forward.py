@@ -11,8 +11,8 @@ from tests.support.core.stories import play
 pytestmark = pytest.mark.unit
 
 
+@pytest.mark.invariant("S1", "S3")
 def test_steps_run_in_order_and_commit() -> None:
-    """S1, S3."""
     saga = play(
         saga_of(step("order"), step("reserve"), pivot("ship"), retriable("capture")),
         """
@@ -39,8 +39,8 @@ def test_steps_run_in_order_and_commit() -> None:
     assert saga.failure is None
 
 
+@pytest.mark.invariant("S2")
 def test_retries_reuse_the_intent_and_key() -> None:
-    """S2."""
     saga = play(
         saga_of(step("reserve", budget=retry(total_s=60))),
         """
@@ -75,8 +75,8 @@ def test_retries_reuse_the_intent_and_key() -> None:
     assert not saga.intents[0].unsettled
 
 
+@pytest.mark.invariant("S4")
 def test_retry_without_a_guarantee_is_unproven() -> None:
-    """S4."""
     play(
         saga_of(step("reserve", guarantee=Guarantee.NONE)),
         """
@@ -95,8 +95,8 @@ def test_retry_without_a_guarantee_is_unproven() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_retry_of_an_unsent_or_refused_call_stays_proven() -> None:
-    """S4."""
     saga = play(
         saga_of(retriable("capture", guarantee=Guarantee.NONE)),
         """
@@ -120,8 +120,8 @@ def test_retry_of_an_unsent_or_refused_call_stays_proven() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S3")
 def test_lookup_recovers_an_unknown_action() -> None:
-    """S3."""
     saga = play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2)), step("pay")),
         """
@@ -144,8 +144,8 @@ def test_lookup_recovers_an_unknown_action() -> None:
     assert saga.intents[0].response == b"done"
 
 
+@pytest.mark.invariant("S6")
 def test_unknown_pivot_without_lookup_parks() -> None:
-    """S6."""
     saga = play(
         saga_of(step("reserve"), pivot("ship"), retriable("capture"), timeout_s=50),
         """
@@ -195,8 +195,8 @@ def test_pivot_parks_after_a_lookup_that_proves_nothing() -> None:
     )
 
 
+@pytest.mark.invariant("S3", "S6")
 def test_refused_retriable_step_is_retried_then_parked() -> None:
-    """S3, S6."""
     saga = play(
         saga_of(pivot("ship"), retriable("capture"), retriable("notify")),
         """
@@ -219,8 +219,8 @@ def test_refused_retriable_step_is_retried_then_parked() -> None:
     assert saga.state is SagaState.RUNNING
 
 
+@pytest.mark.invariant("S6")
 def test_first_retriable_step_is_the_point_of_no_return_without_a_pivot() -> None:
-    """S6."""
     play(
         saga_of(step("reserve"), retriable("capture"), timeout_s=5),
         """
@@ -243,8 +243,8 @@ def test_first_retriable_step_is_the_point_of_no_return_without_a_pivot() -> Non
     )
 
 
+@pytest.mark.invariant("S6")
 def test_read_only_step_after_the_pivot_is_retriable() -> None:
-    """S6."""
     play(
         saga_of(pivot("ship"), read("track")),
         """
@@ -292,8 +292,8 @@ def test_outage_parks_nothing() -> None:
     assert saga.intents[0].spent_us == 0
 
 
+@pytest.mark.invariant("S6")
 def test_abort_requested_after_the_pivot_only_opens_a_dead_letter() -> None:
-    """S6."""
     saga = play(
         saga_of(pivot("ship"), retriable("capture")),
         """

@@ -90,8 +90,8 @@ def test_coordinator_and_sdk_share_names_and_limits():
         assert client.signal_of(name) == saga_functions.signal_of(name)
 
 
+@pytest.mark.invariant("S12", "L1")
 def test_failed_runs_back_off_and_then_park_the_launch():
-    """S12, L1."""
     function = Function(function_of(budget=retry(refusals=5)))
     for delay_s in (1, 2, 4, 4):
         function.end(BUG)
@@ -172,8 +172,8 @@ def test_earlier_runs_do_not_lengthen_the_backoff_of_a_launch():
     ("reply", "is_restored", "state"),
     [("not sent", False, "COMPENSATED"), ("not sent", True, "RUNNING"), ("DEADLINE_EXCEEDED", False, "RUNNING")],
 )
+@pytest.mark.invariant("S6", "S10")
 def test_abort_withdraws_only_a_pivot_that_cannot_have_run(reply, is_restored, state):
-    """S6, S10."""
     function = Function(function_of())
     function.add(added_call(pivot("pay")))
     function.answer("pay", reply)
@@ -185,8 +185,8 @@ def test_abort_withdraws_only_a_pivot_that_cannot_have_run(reply, is_restored, s
     assert function.saga.state == state
 
 
+@pytest.mark.invariant("S2")
 def test_retry_does_not_revive_a_terminated_run():
-    """S2."""
     function = Function(function_of())
     function.add(added_call(retriable("mail")))
     function.answer("mail", "OK")

@@ -107,8 +107,8 @@ def test_only_an_attempt_that_does_not_advance_spends_the_budget():
         ("heartbeat=20", "adopt", 51),
     ],
 )
+@pytest.mark.invariant("S2")
 def test_adoption_waits_for_what_is_left_of_the_heartbeat(report, adoption, retry_s):
-    """S2."""
     play(
         restore_saga(),
         f"""

@@ -32,8 +32,8 @@ def branches(policy: FailurePolicy) -> Saga:
     )
 
 
+@pytest.mark.invariant("S3")
 def test_pivot_waits_for_all_branches() -> None:
-    """S3."""
     play(
         pair(),
         """
@@ -53,8 +53,8 @@ def test_pivot_waits_for_all_branches() -> None:
     )
 
 
+@pytest.mark.invariant("S5")
 def test_rollback_waits_for_a_sibling_in_flight() -> None:
-    """S5."""
     saga = play(
         pair(),
         """
@@ -76,8 +76,8 @@ def test_rollback_waits_for_a_sibling_in_flight() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_sibling_is_cancelled_as_unknown_after_the_grace() -> None:
-    """S4."""
     saga = play(
         pair(),
         """
@@ -103,8 +103,8 @@ def test_sibling_is_cancelled_as_unknown_after_the_grace() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S5")
 def test_parallel_steps_are_compensated_in_parallel() -> None:
-    """S5."""
     play(
         pair(),
         """
@@ -132,8 +132,8 @@ def test_parallel_steps_are_compensated_in_parallel() -> None:
     )
 
 
+@pytest.mark.invariant("S10")
 def test_abort_is_idempotent_and_waits_for_calls_in_flight() -> None:
-    """S10."""
     play(
         pair(),
         """
@@ -317,8 +317,8 @@ def test_halt_lets_started_branches_continue() -> None:
     assert saga.compensations_owed == 2
 
 
+@pytest.mark.invariant("S5")
 def test_halt_blocks_unstarted_branches() -> None:
-    """S5."""
     saga = play(
         branches(FailurePolicy.HALT),
         """
@@ -358,8 +358,9 @@ def test_halt_blocks_unstarted_branches() -> None:
     assert saga.compensations_owed == 0
 
 
+@pytest.mark.invariant("S5")
 def test_continue_blocks_no_branch() -> None:
-    """S5."""
+    """Under `FailurePolicy.CONTINUE`, a parked call holds back no compensation of a parallel branch."""
     saga = play(
         branches(FailurePolicy.CONTINUE),
         """
@@ -397,8 +398,8 @@ def test_continue_blocks_no_branch() -> None:
     assert saga.compensations_owed == 0
 
 
+@pytest.mark.invariant("L1")
 def test_simultaneous_key_expiry_opens_one_dead_letter_per_call() -> None:
-    """L1."""
     saga = play(
         saga_with((step("book", window_s=30), step("pay", window_s=30)), timeout_s=1000),
         """

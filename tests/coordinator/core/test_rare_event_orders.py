@@ -13,8 +13,8 @@ from tests.support.core.stories import play
 pytestmark = pytest.mark.unit
 
 
+@pytest.mark.invariant("S4", "L1")
 def test_rollback_after_termination_drops_unstarted_steps() -> None:
-    """S4, L1."""
     play(
         saga_of(step("order"), pivot("pay"), retriable("ship")),
         """
@@ -46,8 +46,8 @@ def test_rollback_after_termination_drops_unstarted_steps() -> None:
     )
 
 
+@pytest.mark.invariant("S2", "S4")
 def test_expired_key_is_noticed_on_a_sibling_answer() -> None:
-    """S2, S4."""
     play(
         saga_with((step("order", window_s=8), step("pay", needs_response=False))),
         """
@@ -66,8 +66,8 @@ def test_expired_key_is_noticed_on_a_sibling_answer() -> None:
     )
 
 
+@pytest.mark.invariant("L1")
 def test_action_started_after_the_abort_request_is_cancelled_after_the_grace() -> None:
-    """L1."""
     saga = play(
         saga_with((step("order"),)),
         """
@@ -124,8 +124,8 @@ def test_a_retried_compensation_waits_for_a_lookup() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_settle_delay_counts_from_the_end_of_a_delayed_attempt() -> None:
-    """S4."""
     play(
         saga_with((step("order", lookup=True, settle_delay_s=5, budget=retry(total_s=1)),)),
         """
@@ -140,8 +140,8 @@ def test_settle_delay_counts_from_the_end_of_a_delayed_attempt() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_settle_delay_of_an_orphan_includes_the_longest_slot_wait() -> None:
-    """S4."""
     play(
         saga_with((step("order", lookup=True, settle_delay_s=5, at_most_once=True),)),
         """

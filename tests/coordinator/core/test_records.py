@@ -34,8 +34,8 @@ def started(saga: Saga) -> Saga:
 
 @pytest.mark.parametrize("move", SagaMove)
 @pytest.mark.parametrize("state", SagaState)
+@pytest.mark.invariant("S8")
 def test_only_listed_saga_transitions_are_legal(state: SagaState, move: SagaMove) -> None:
-    """S8."""
     target = SAGA_TRANSITIONS.get((state, move))
     if target is None:
         with pytest.raises(IllegalTransitionError, match=state.value):
@@ -46,8 +46,8 @@ def test_only_listed_saga_transitions_are_legal(state: SagaState, move: SagaMove
 
 @pytest.mark.parametrize("move", IntentMove)
 @pytest.mark.parametrize("state", IntentState)
+@pytest.mark.invariant("S8")
 def test_only_listed_intent_transitions_are_legal(state: IntentState, move: IntentMove) -> None:
-    """S8."""
     target = INTENT_TRANSITIONS.get((state, move))
     if target is None:
         with pytest.raises(IllegalTransitionError, match=state.value):
@@ -119,8 +119,8 @@ def test_saga_starts_once() -> None:
         decide(ended_without_a_call, Started(at(3)))
 
 
+@pytest.mark.invariant("S1", "S4")
 def test_only_a_first_attempt_can_fail_to_bind() -> None:
-    """S1, S4."""
     saga = started(saga_of(step("reserve"), step("pay")))
     with pytest.raises(IllegalTransitionError, match="pay/ACTION"):
         decide(saga, BindingFailed(at(1), StepName("pay"), Direction.ACTION, "no such field"))
@@ -139,8 +139,8 @@ def test_request_is_filled_in_everywhere() -> None:
     assert decision.saga.intents[0].request == b"request"
 
 
+@pytest.mark.invariant("S11")
 def test_decide_leaves_its_input_unchanged() -> None:
-    """S11."""
     before = started(saga_of(step("reserve"), step("pay")))
     kept = replace(before, intents=IndexedIntents.of(replace(intent) for intent in before.intents))
     decision = decide(before, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
@@ -149,8 +149,8 @@ def test_decide_leaves_its_input_unchanged() -> None:
     assert before == kept
 
 
+@pytest.mark.invariant("S1")
 def test_binding_failure_merges_into_the_original_decision() -> None:
-    """S1."""
     saga = started(saga_of(step("reserve"), step("pay")))
     first = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("OK")))
     pay = first.records.announced[0]
@@ -178,8 +178,8 @@ def test_effects_of_start_and_commit() -> None:
     assert last.saga.due_time is None
 
 
+@pytest.mark.invariant("L2")
 def test_early_wake_up_and_idle_adoption_write_nothing() -> None:
-    """L2."""
     saga = started(saga_of(step("reserve")))
     waiting = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
     for event in (Woken(at(1.5)), Adopted(at(1.5))):
@@ -189,8 +189,8 @@ def test_early_wake_up_and_idle_adoption_write_nothing() -> None:
         assert decision.instructions == (WakeAt(at(2).now),)
 
 
+@pytest.mark.invariant("S1", "S6")
 def test_binding_failure_withdraws_sibling_calls() -> None:
-    """S1, S6."""
     saga = saga_with((step("reserve", needs_response=False), step("pay"), read("check")))
     first = decide(saga, Started(at(0)))
     reserve, *beside = first.records.announced
@@ -208,8 +208,8 @@ def test_binding_failure_withdraws_sibling_calls() -> None:
     ]
 
 
+@pytest.mark.invariant("S4")
 def test_binding_failure_compensates_a_sibling_instead_of_retrying_it() -> None:
-    """S4."""
     saga = started(saga_with((step("reserve", needs_response=False), step("book"), step("pay", after=("book",)))))
     saga = decide(saga, AttemptEnded(at(1), RESERVE, Direction.ACTION, 1, answer("UNAVAILABLE"))).saga
     first = decide(saga, AttemptEnded(at(2), StepName("book"), Direction.ACTION, 1, answer("OK")))

@@ -38,42 +38,42 @@ def test_code_without_trailers(code: str) -> None:
 
 
 @pytest.mark.parametrize("code", CODES)
+@pytest.mark.invariant("S4")
 def test_seal_applies_only_to_refusals(code: str) -> None:
-    """S4."""
     plain = classify(code, {}, parses=True)
     expected = Outcome.REJECTED_SEALED if code in REFUSALS else plain
     assert classify(code, SEALED, parses=True) is expected
 
 
 @pytest.mark.parametrize("code", CODES)
+@pytest.mark.invariant("S4")
 def test_executed_no_means_not_sent_unless_ok(code: str) -> None:
-    """S4."""
     expected = Outcome.SUCCEEDED if code == "OK" else Outcome.NOT_SENT
     assert classify(code, NOT_EXECUTED, parses=True) is expected
     assert classify(code, {**NOT_EXECUTED, **SEALED}, parses=True) is expected
 
 
 @pytest.mark.parametrize("value", ["", "0", "yes", "true", "11", b"1"])
+@pytest.mark.invariant("S4")
 def test_seal_trailer_must_match_exactly(value: str | bytes) -> None:
-    """S4."""
     assert classify("NOT_FOUND", {SEALED_TRAILER: value}, parses=True) is Outcome.REJECTED
 
 
 @pytest.mark.parametrize("value", ["", "yes", "No", "false", b"no"])
+@pytest.mark.invariant("S4")
 def test_executed_trailer_must_match_exactly(value: str | bytes) -> None:
-    """S4."""
     assert classify("UNAVAILABLE", {EXECUTED_TRAILER: value}, parses=True) is Outcome.UNKNOWN
 
 
+@pytest.mark.invariant("S3")
 def test_unparsable_ok_is_unknown() -> None:
-    """S3."""
     assert classify("OK", {}, parses=False) is Outcome.UNKNOWN
     assert classify("OK", SEALED, parses=False) is Outcome.UNKNOWN
 
 
 @pytest.mark.parametrize("code", ["", "CODE_99", "ok", "not_found"])
+@pytest.mark.invariant("S4")
 def test_unrecognised_or_missing_code_is_unknown(code: str) -> None:
-    """S4."""
     assert classify(code, SEALED, parses=True) is Outcome.UNKNOWN
 
 

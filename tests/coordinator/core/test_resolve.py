@@ -65,8 +65,8 @@ def test_pivot_happened() -> None:
     assert ship.response == b"done"
 
 
+@pytest.mark.invariant("S6")
 def test_pivot_resolved_as_not_happened_rolls_back() -> None:
-    """S6."""
     saga = play(
         with_pivot(),
         """
@@ -96,8 +96,8 @@ def test_pivot_resolved_as_not_happened_rolls_back() -> None:
     assert saga.failure.message == "rosa found that it did not happen"
 
 
+@pytest.mark.invariant("S6")
 def test_pivot_cannot_be_undone_by_hand() -> None:
-    """S6."""
     play(
         with_pivot(),
         """
@@ -116,8 +116,9 @@ def test_pivot_cannot_be_undone_by_hand() -> None:
     )
 
 
+@pytest.mark.invariant("S3")
 def test_happened_lets_a_running_saga_continue() -> None:
-    """S3."""
+    """Once an operator resolves a parked action as HAPPENED, with its response, the next step starts."""
     play(
         with_parking(response_read=True),
         """
@@ -144,8 +145,8 @@ def test_happened_lets_a_running_saga_continue() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_did_not_happen_rejects_the_step() -> None:
-    """S4."""
     saga = play(
         with_parking(),
         """
@@ -172,8 +173,8 @@ def test_did_not_happen_rejects_the_step() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_undone_by_hand_rolls_back_the_other_steps() -> None:
-    """S4."""
     saga = play(
         with_parking(),
         """
@@ -237,8 +238,8 @@ def test_happened_during_rollback_is_compensated() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_did_not_happen_during_rollback_needs_no_compensation() -> None:
-    """S4."""
     play(
         with_parking(),
         """
@@ -268,8 +269,8 @@ def test_did_not_happen_during_rollback_needs_no_compensation() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_undone_by_hand_during_rollback_needs_no_compensation() -> None:
-    """S4."""
     play(
         with_parking(),
         """
@@ -322,8 +323,8 @@ def test_retriable_happened() -> None:
     )
 
 
+@pytest.mark.invariant("S3")
 def test_waived_retriable_step_records_the_operator_and_commits() -> None:
-    """S3."""
     saga = play(
         with_retriables(),
         """
@@ -347,8 +348,8 @@ def test_waived_retriable_step_records_the_operator_and_commits() -> None:
     assert saga.intents[0].resolved_by == ACTOR
 
 
+@pytest.mark.invariant("S6")
 def test_retriable_step_cannot_be_undone_by_hand() -> None:
-    """S6."""
     play(
         with_retriables(),
         """

@@ -45,8 +45,8 @@ def test_compensation_happened() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_compensation_that_did_not_happen_is_still_owed() -> None:
-    """S4."""
     saga = play(
         two_steps(),
         """
@@ -71,8 +71,8 @@ def test_compensation_that_did_not_happen_is_still_owed() -> None:
     assert saga.compensations_owed == 1
 
 
+@pytest.mark.invariant("S4")
 def test_undone_by_hand_settles_a_compensation() -> None:
-    """S4."""
     saga = play(
         two_steps(),
         """
@@ -101,8 +101,8 @@ def test_undone_by_hand_settles_a_compensation() -> None:
     assert saga.compensations_owed == 0
 
 
+@pytest.mark.invariant("S8")
 def test_second_command_on_a_dead_letter_is_refused() -> None:
-    """S8."""
     play(
         two_steps(),
         """
@@ -134,8 +134,8 @@ def test_second_command_on_a_dead_letter_is_refused() -> None:
     )
 
 
+@pytest.mark.invariant("S8")
 def test_waived_on_compensated_step_keeps_the_saga_state() -> None:
-    """S8."""
     saga = play(
         saga_of(step("reserve"), on_compensated=(retriable("apologise", budget=QUICK),)),
         """
@@ -160,8 +160,8 @@ def test_waived_on_compensated_step_keeps_the_saga_state() -> None:
     assert saga.due_time is None
 
 
+@pytest.mark.invariant("S6")
 def test_resolving_a_late_abort_only_closes_its_dead_letter() -> None:
-    """S6."""
     saga = play(
         saga_of(pivot("ship"), retriable("capture")),
         """
@@ -188,8 +188,8 @@ def test_resolving_a_late_abort_only_closes_its_dead_letter() -> None:
     assert not saga.attention_required
 
 
+@pytest.mark.invariant("L2")
 def test_unknown_dead_letter_is_refused() -> None:
-    """L2."""
     play(
         two_steps(),
         """
@@ -203,8 +203,8 @@ def test_unknown_dead_letter_is_refused() -> None:
     )
 
 
+@pytest.mark.invariant("S12", "L1")
 def test_driver_failure_is_reported_once_and_can_only_be_retried() -> None:
-    """S12, L1."""
     saga = play(
         saga_of(step("reserve"), pivot("ship")),
         """
@@ -236,8 +236,8 @@ def test_driver_failure_is_reported_once_and_can_only_be_retried() -> None:
     assert not saga.attention_required
 
 
+@pytest.mark.invariant("S6")
 def test_resolved_timeout_dead_letter_is_not_reopened() -> None:
-    """S6."""
     saga = play(
         saga_of(pivot("ship", budget=retry(total_s=99)), timeout_s=20),
         """

@@ -56,8 +56,8 @@ def test_action_is_never_repeated_while_the_saga_rolls_back() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_retry_during_rollback_runs_the_lookup() -> None:
-    """S4."""
     play(
         saga_of(step("reserve", lookup=True, budget=QUICK)),
         """
@@ -89,8 +89,8 @@ def test_retry_during_rollback_runs_the_lookup() -> None:
     )
 
 
+@pytest.mark.invariant("S12")
 def test_at_most_once_action_cannot_be_retried() -> None:
-    """S12."""
     play(
         saga_of(pivot("ship", at_most_once=True)),
         """
@@ -106,8 +106,8 @@ def test_at_most_once_action_cannot_be_retried() -> None:
     )
 
 
+@pytest.mark.invariant("S12")
 def test_retry_of_an_at_most_once_action_runs_the_lookup() -> None:
-    """S12."""
     play(
         saga_of(pivot("ship", at_most_once=True, lookup=True, budget=QUICK)),
         """
@@ -135,8 +135,8 @@ def test_retry_of_an_at_most_once_action_runs_the_lookup() -> None:
     )
 
 
+@pytest.mark.invariant("S2")
 def test_expired_action_key_needs_force_and_is_unproven() -> None:
-    """S2."""
     saga = play(
         saga_of(retriable("capture", window_s=20, budget=QUICK), timeout_s=1000),
         """
@@ -163,8 +163,8 @@ def test_expired_action_key_needs_force_and_is_unproven() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S2")
 def test_expired_compensation_key_needs_force_and_is_unproven() -> None:
-    """S2."""
     saga = play(
         saga_of(step("reserve", window_s=20, budget=QUICK), step("pay")),
         """
@@ -199,8 +199,8 @@ def test_expired_compensation_key_needs_force_and_is_unproven() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S2")
 def test_key_that_expires_during_backoff_is_not_retried() -> None:
-    """S2."""
     play(
         saga_of(step("reserve", window_s=4, needs_response=False, budget=retry(total_s=99))),
         """
@@ -267,8 +267,8 @@ def test_compensations_are_retried_newest_first() -> None:
     )
 
 
+@pytest.mark.invariant("S6")
 def test_sealed_lookup_makes_the_resolution_unnecessary() -> None:
-    """S6."""
     saga = play(
         saga_of(SEALING),
         """
@@ -300,8 +300,8 @@ def test_sealed_lookup_makes_the_resolution_unnecessary() -> None:
     assert not saga.attention_required
 
 
+@pytest.mark.invariant("S3", "S8")
 def test_successful_lookup_closes_the_dead_letter() -> None:
-    """S3, S8."""
     play(
         saga_of(SEALING),
         """
@@ -330,8 +330,8 @@ def test_successful_lookup_closes_the_dead_letter() -> None:
     )
 
 
+@pytest.mark.invariant("L1")
 def test_requested_lookup_gets_one_attempt() -> None:
-    """L1."""
     play(
         saga_of(SEALING),
         """
@@ -360,8 +360,8 @@ def test_requested_lookup_gets_one_attempt() -> None:
     )
 
 
+@pytest.mark.invariant("S2")
 def test_retry_abandons_the_lookup_in_flight() -> None:
-    """S2."""
     play(
         saga_of(SEALING),
         """
@@ -394,8 +394,8 @@ def test_retry_abandons_the_lookup_in_flight() -> None:
     )
 
 
+@pytest.mark.invariant("S2")
 def test_two_lookup_requests_share_one_call() -> None:
-    """S2."""
     play(
         saga_of(SEALING),
         """
@@ -443,8 +443,8 @@ def test_lookup_of_a_retriable_step_cannot_be_requested() -> None:
     )
 
 
+@pytest.mark.invariant("S8")
 def test_resolution_abandons_the_lookup_in_flight() -> None:
-    """S8."""
     play(
         saga_of(SEALING),
         """
@@ -493,8 +493,8 @@ def test_an_early_retry_of_failed_calls_spends_no_budget() -> None:
     )
 
 
+@pytest.mark.invariant("L1")
 def test_run_now_skips_backoff_and_refuses_an_ended_saga() -> None:
-    """L1."""
     play(
         saga_of(step("reserve")),
         """

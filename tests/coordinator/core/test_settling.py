@@ -14,8 +14,8 @@ QUICK = retry(total_s=2)
 DONE_BEFORE = ("ALREADY_EXISTS",)
 
 
+@pytest.mark.invariant("S4")
 def test_not_found_after_the_settle_delay_is_trusted_but_unproven() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, settle_delay_s=10, budget=QUICK)),
         """
@@ -39,8 +39,8 @@ def test_not_found_after_the_settle_delay_is_trusted_but_unproven() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_action_found_after_the_settle_delay_is_compensated() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, settle_delay_s=10, budget=QUICK), step("pay")),
         """
@@ -63,8 +63,8 @@ def test_action_found_after_the_settle_delay_is_compensated() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_not_found_after_the_idempotency_window_is_not_trusted() -> None:
-    """S4."""
     play(
         saga_of(step("reserve", lookup=True, settle_delay_s=10, window_s=12, needs_response=False, budget=QUICK)),
         """
@@ -85,8 +85,8 @@ def test_not_found_after_the_idempotency_window_is_not_trusted() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_added_rejected_codes_are_refusals() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve"), step("pay", rejected_codes=("RESOURCE_EXHAUSTED",))),
         """
@@ -113,8 +113,8 @@ def test_added_rejected_codes_are_refusals() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_removed_rejected_codes_are_unknown() -> None:
-    """S4."""
     saga = play(
         saga_of(step("pay", rejected_codes=("INVALID_ARGUMENT",), needs_response=False, budget=QUICK)),
         """
@@ -173,8 +173,9 @@ def test_already_done_by_another() -> None:
     assert not saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_already_done_after_unknown_may_have_happened() -> None:
-    """S4."""
+    """ALREADY_EXISTS after an unknown attempt may refer to that attempt's effect, so the step is compensated."""
     saga = play(
         saga_of(step("reserve", lookup=True, already_done_codes=DONE_BEFORE, needs_response=False)),
         """
@@ -201,8 +202,8 @@ def test_already_done_after_unknown_may_have_happened() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S4")
 def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
-    """S4."""
     saga = play(
         saga_of(step("reserve", lookup=True, already_done_codes=DONE_BEFORE, needs_response=False, budget=QUICK)),
         """
@@ -225,8 +226,8 @@ def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
     assert saga.unproven
 
 
+@pytest.mark.invariant("S6")
 def test_already_done_retriable_step_is_retried_then_parked() -> None:
-    """S6."""
     saga = play(
         saga_of(retriable("capture", lookup=True, already_done_codes=DONE_BEFORE)),
         """
@@ -255,8 +256,8 @@ def test_already_done_retriable_step_is_retried_then_parked() -> None:
     assert not saga.state.ended
 
 
+@pytest.mark.invariant("S12")
 def test_unknown_at_most_once_action_is_compensated() -> None:
-    """S12."""
     play(
         saga_of(step("reserve", at_most_once=True, needs_response=False)),
         """
@@ -293,8 +294,8 @@ def test_at_most_once_in_flight_at_a_crash() -> None:
     )
 
 
+@pytest.mark.invariant("S12")
 def test_unsent_at_most_once_action_is_retried() -> None:
-    """S12."""
     play(
         saga_of(step("reserve", at_most_once=True)),
         """
@@ -312,8 +313,8 @@ def test_unsent_at_most_once_action_is_retried() -> None:
     )
 
 
+@pytest.mark.invariant("S4", "L1")
 def test_on_unknown_park_waits_until_the_saga_timeout() -> None:
-    """S4, L1."""
     saga = play(
         saga_of(step("order"), step("reserve", on_unknown=OnUnknown.PARK, budget=QUICK), timeout_s=20),
         """
@@ -337,8 +338,8 @@ def test_on_unknown_park_waits_until_the_saga_timeout() -> None:
     assert saga.attention_required
 
 
+@pytest.mark.invariant("S8", "L1")
 def test_on_compensated_steps_never_change_the_saga_state() -> None:
-    """S8, L1."""
     saga = play(
         saga_of(step("reserve"), on_compensated=(retriable("apologise", budget=QUICK),)),
         """
@@ -399,8 +400,8 @@ def test_refusal_after_part_of_the_work_is_looked_up_if_an_earlier_attempt_was_u
     )
 
 
+@pytest.mark.invariant("S6")
 def test_pivot_that_is_refused_after_part_of_its_work_stays_unknown() -> None:
-    """S6."""
     play(
         saga_of(pivot("pay")),
         """

@@ -67,8 +67,8 @@ def test_sleep_that_would_not_end_before_the_timeout_rolls_back() -> None:
     )
 
 
+@pytest.mark.invariant("S12")
 def test_sleep_past_the_point_of_no_return_postpones_the_timeout() -> None:
-    """S12."""
     saga = play(
         saga_of(pivot("pay"), sleep(105, is_until=True)),
         """
@@ -146,8 +146,8 @@ def test_sleep_beyond_400_days_is_parked_past_the_point_of_no_return() -> None:
 
 
 @pytest.mark.parametrize(("is_until", "end_s"), [(False, 50), (True, 30)], ids=["length", "until"])
+@pytest.mark.invariant("S12")
 def test_restore_moves_the_end_of_a_length_but_not_a_time(is_until: bool, end_s: int) -> None:
-    """S12."""
     backup = play(saga_of(sleep(30, is_until=is_until)), "start\n  nap action waits until 30s")
     restored = resume_paused(backup, at(0).now, at(20)).saga
     assert decide(restored, Adopted(at(20))).saga.due_time == end_s * SECOND

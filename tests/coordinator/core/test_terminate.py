@@ -53,8 +53,8 @@ def test_terminate_before_the_pivot_parks_owed_calls() -> None:
     )
 
 
+@pytest.mark.invariant("S5")
 def test_terminate_during_rollback_parks_all_compensations() -> None:
-    """S5."""
     play(
         three_steps(),
         """
@@ -100,8 +100,8 @@ def test_terminate_during_rollback_parks_all_compensations() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_terminate_during_a_lookup_parks_the_action() -> None:
-    """S4."""
     play(
         saga_of(step("reserve", lookup=True, budget=retry(total_s=2))),
         """
@@ -132,8 +132,8 @@ def test_terminate_during_a_lookup_parks_the_action() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_terminate_drops_steps_without_effect() -> None:
-    """S4."""
     play(
         saga_of(read("check"), step("order")),
         """
@@ -152,8 +152,8 @@ def test_terminate_drops_steps_without_effect() -> None:
     )
 
 
+@pytest.mark.invariant("S4")
 def test_terminate_drops_a_read_only_call_in_flight() -> None:
-    """S4."""
     play(
         saga_of(read("check"), step("order")),
         """
@@ -234,8 +234,8 @@ def test_retry_requires_all_ancestors_to_be_done() -> None:
     )
 
 
+@pytest.mark.invariant("S6")
 def test_terminate_during_the_pivot_lookup_parks_the_pivot() -> None:
-    """S6."""
     play(
         saga_of(pivot("ship", lookup=True, budget=retry(total_s=2))),
         """
@@ -260,8 +260,8 @@ def test_terminate_during_the_pivot_lookup_parks_the_pivot() -> None:
     )
 
 
+@pytest.mark.invariant("S8")
 def test_terminate_replaces_an_open_dead_letter_once() -> None:
-    """S8."""
     play(
         saga_of(step("reserve", budget=retry(total_s=2)), step("pay")),
         """

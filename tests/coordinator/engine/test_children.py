@@ -55,8 +55,9 @@ async def test_waiting_parent_is_neither_loaded_nor_written(cluster):
 
 
 @in_cluster
+@pytest.mark.invariant("L2")
 async def test_parents_leave_the_memory_to_their_children(cluster):
-    """L2."""
+    """Twenty parents commit on a node with room for two sagas, because a parent that waits is unloaded."""
     node = await cluster.add(takes(0.1), max_running_sagas=2, idle_unload_s=10**6)
     await asyncio.gather(*(start_parent(node, saga_id=f"s{number}") for number in range(20)))
     await asyncio.sleep(120)
@@ -76,8 +77,8 @@ async def test_child_that_ends_on_another_node_wakes_its_parent(cluster):
 
 @pytest.mark.parametrize("after", [False, True])
 @in_cluster
+@pytest.mark.invariant("S9")
 async def test_child_starts_once_through_ledger_errors(cluster, after):
-    """S9."""
     node = await cluster.add()
     tries = iter(range(100))
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and next(tries) < 3, after=after)
@@ -89,8 +90,8 @@ async def test_child_starts_once_through_ledger_errors(cluster, after):
 
 
 @in_cluster
+@pytest.mark.invariant("S4")
 async def test_rollback_seals_a_child_whose_start_is_in_doubt(cluster):
-    """S4."""
     node = await cluster.add()
     fail(node.ledger, "start", lambda new: new.saga.id != "s" and not new.saga.abort_requested)
     await start_parent(node)
@@ -208,8 +209,8 @@ async def test_handler_is_called_once_although_its_node_dies_first(cluster):
 
 
 @in_cluster
+@pytest.mark.invariant("S7")
 async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_executor_failure(cluster):
-    """S7."""
     first = await cluster.add(takes(1))
     await cluster.add()
     await start_parent(first)
@@ -227,8 +228,8 @@ async def test_node_that_is_fenced_as_it_starts_a_child_reports_no_executor_fail
 
 @pytest.mark.parametrize("child_state", [COMMITTED, COMPENSATED])
 @in_cluster
+@pytest.mark.invariant("S4")
 async def test_operator_cannot_state_the_outcome_of_a_terminated_sagas_child(cluster, child_state):
-    """S4."""
     node = await cluster.add()
     await start_parent(node, parent(sleep=timedelta(minutes=1)))
     await asyncio.sleep(1)

@@ -150,8 +150,8 @@ async def test_each_node_is_judged_by_its_own_lease(cluster):
 
 
 @in_cluster
+@pytest.mark.invariant("S10", "S11")
 async def test_abort_at_another_node_reaches_a_call_in_flight(cluster):
-    """S10, S11."""
     owner = await cluster.add(takes(100))
     other = await cluster.add()
     await start_two_steps(owner)
@@ -215,8 +215,8 @@ async def test_drain_hands_each_saga_over_when_its_own_call_ends(cluster):
 
 
 @in_cluster
+@pytest.mark.invariant("S10")
 async def test_abort_reaches_a_call_at_a_draining_node(cluster):
-    """S10."""
     leaving = await cluster.add(takes(58))
     staying = await cluster.add()
     await start_two_steps(leaving)

@@ -124,8 +124,8 @@ async def test_command_is_decided_again_after_a_conflict() -> None:
         assert (await loaded(node)).saga.dead_letters[0].id == letter
 
 
+@pytest.mark.invariant("L2")
 async def test_endless_conflicts_raise_saga_busy() -> None:
-    """L2."""
     ledger = ContestedLedger()
     participant = Lookups()
     async with running_engine(ledger, answer=participant.answer) as node:

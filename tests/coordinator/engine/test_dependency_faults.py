@@ -52,8 +52,8 @@ async def refuse_b(request: CallRequest) -> AttemptResult:
 
 @pytest.mark.parametrize("name", ["saga_moved", "intent_moved"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
+@pytest.mark.invariant("S12")
 async def test_driver_restarts_after_a_telemetry_error(name: str, number: int) -> None:
-    """S12."""
     turns = iter(range(1, 1_000))
 
     def plant(which: str) -> None:
@@ -68,9 +68,8 @@ async def test_driver_restarts_after_a_telemetry_error(name: str, number: int) -
         assert node.running_sagas == 0
 
 
+@pytest.mark.invariant("L1")
 async def test_telemetry_error_on_an_unsent_call_does_not_hang_the_saga() -> None:
-    """L1."""
-
     def plant(which: str) -> None:
         if which == "call_not_sent":
             raise PlantedError
@@ -84,9 +83,8 @@ async def test_telemetry_error_on_an_unsent_call_does_not_hang_the_saga() -> Non
         assert len(node.telemetry.failures) == 2
 
 
+@pytest.mark.invariant("S11", "L1")
 async def test_saga_runs_despite_a_telemetry_error_at_start() -> None:
-    """S11, L1."""
-
     def plant(which: str) -> None:
         if which == "saga_started":
             raise PlantedError
@@ -97,8 +95,8 @@ async def test_saga_runs_despite_a_telemetry_error_at_start() -> None:
         assert (await node.end("s")).saga.state is COMMITTED
 
 
+@pytest.mark.invariant("S12")
 async def test_exception_in_the_participants_port_is_retried_as_unknown() -> None:
-    """S12."""
     raised: set[str] = set()
 
     async def answer(request: CallRequest) -> AttemptResult:
@@ -117,8 +115,8 @@ async def test_exception_in_the_participants_port_is_retried_as_unknown() -> Non
 
 
 @pytest.mark.parametrize("number", [2, 3])
+@pytest.mark.invariant("S11")
 async def test_lost_write_acknowledgements_apply_each_decision_once(number: int) -> None:
-    """S11."""
     plan = Plan(after=Every("append", number))
     async with running_engine(FaultyLedger(plan)) as node:
         ends = await run_many(node, 3)
@@ -131,16 +129,16 @@ async def test_lost_write_acknowledgements_apply_each_decision_once(number: int)
         assert not node.telemetry.failures
 
 
+@pytest.mark.invariant("S4")
 async def test_lost_write_acknowledgements_during_rollback() -> None:
-    """S4."""
     async with running_engine(FaultyLedger(Plan(after=Every("append", 2))), answer=refuse_b) as node:
         assert (await node.start("s")).started
         assert (await node.end("s")).saga.state is COMPENSATED
         assert node.participants.sides("s") == ["a/action#1", "b/action#1", "a/compensation#1"]
 
 
+@pytest.mark.invariant("L1")
 async def test_sweeper_survives_lost_acknowledgements() -> None:
-    """L1."""
     ledger = FaultyLedger(Plan(after=Every("claim", 2), before=Every("heartbeat", 2)))
     async with running_engine(ledger, max_running_sagas=2) as node:
         ends = await run_many(node, MANY)
@@ -149,8 +147,8 @@ async def test_sweeper_survives_lost_acknowledgements() -> None:
         assert {len(node.participants.sides(f"s-{n}")) for n in range(MANY)} == {2}
 
 
+@pytest.mark.invariant("S12")
 async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
-    """S12."""
     away = asyncio.Event()
     reached = asyncio.Event()
 
@@ -175,8 +173,8 @@ async def test_ledger_outage_suspends_calls_and_keeps_answers() -> None:
 
 
 @on_virtual_time
+@pytest.mark.invariant("S12")
 async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
-    """S12."""
     retry = Retry(
         initial_delay=timedelta(milliseconds=10),
         maximum_delay=timedelta(milliseconds=10),
@@ -198,8 +196,8 @@ async def test_ledger_outage_is_not_charged_to_the_budget() -> None:
         assert first.start_time < second.start_time
 
 
+@pytest.mark.invariant("S9", "S11")
 async def test_start_with_a_lost_acknowledgement_runs_once() -> None:
-    """S9, S11."""
     plan = Plan(after=Every("start", 1))
     async with running_engine(FaultyLedger(plan), max_running_sagas=1) as node:
         with pytest.raises(LedgerUnavailableError):
@@ -211,8 +209,8 @@ async def test_start_with_a_lost_acknowledgement_runs_once() -> None:
 
 
 @on_virtual_time
+@pytest.mark.invariant("L1")
 async def test_attempt_timeout_starts_after_a_slow_write() -> None:
-    """L1."""
     virtual = clock()
     left_us: list[int] = []
 
@@ -233,9 +231,8 @@ def short_timeouts() -> StoredDefinition:
     return stored(steps("a", "b", attempt_timeout=timedelta(milliseconds=10)))
 
 
+@pytest.mark.invariant("L2")
 async def test_refused_write_blocks_only_its_saga() -> None:
-    """L2."""
-
     def refuses(write: Write) -> bool:
         return write.saga.id == "s-7"
 
@@ -263,8 +260,8 @@ async def test_event_is_decided_again_after_a_version_conflict() -> None:
         assert node.participants.sides("s") == ["a/action#1", "b/action#1"]
 
 
+@pytest.mark.invariant("S7")
 async def test_driver_exits_when_another_node_owns_the_saga() -> None:
-    """S7."""
     ledger = MemoryLedger()
     called = asyncio.Event()
 
@@ -284,8 +281,8 @@ async def test_driver_exits_when_another_node_owns_the_saga() -> None:
         assert not node.telemetry.failures
 
 
+@pytest.mark.invariant("S7")
 async def test_fenced_node_cancels_its_calls_and_stops() -> None:
-    """S7."""
     ledger = MemoryLedger()
 
     async def answer(request: CallRequest) -> AttemptResult:

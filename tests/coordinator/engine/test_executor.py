@@ -54,8 +54,8 @@ async def wait_for_dead_letters(node: RunningEngine) -> list[DeadLetterReason]:
 
 
 @on_virtual_time
+@pytest.mark.invariant("L1")
 async def test_timeout_is_reported_during_a_call() -> None:
-    """L1."""
     released = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
@@ -111,9 +111,8 @@ async def test_decisions_of_one_saga_never_overlap() -> None:
         assert ledger.most == 1
 
 
+@pytest.mark.invariant("L1")
 async def test_stop_reaches_a_driver_that_has_not_run_yet() -> None:
-    """L1."""
-
     async def answer(_: CallRequest) -> AttemptResult:
         return NOT_SENT
 
@@ -180,8 +179,8 @@ class DelayedClaimLedger(MemoryLedger):
         return found
 
 
+@pytest.mark.invariant("L1")
 async def test_saga_claimed_during_stop_gets_no_executor() -> None:
-    """L1."""
     released = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:

@@ -32,8 +32,8 @@ class PlantedError(Exception):
     """An injected failure."""
 
 
+@pytest.mark.invariant("L1", "L2")
 async def test_repeated_failures_open_one_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L1, L2."""
     monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     received: list[str] = []
     opened = asyncio.Event()
@@ -59,8 +59,8 @@ async def test_repeated_failures_open_one_dead_letter(monkeypatch: pytest.Monkey
         assert received.count("dead_letter_opened") == 1
 
 
+@pytest.mark.invariant("L1")
 async def test_retry_restarts_the_executor_and_resets_its_failures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L1."""
     monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     mended = asyncio.Event()
 
@@ -86,8 +86,8 @@ async def test_retry_restarts_the_executor_and_resets_its_failures(monkeypatch: 
         assert [each.closed_time is None for each in ended.saga.dead_letters] == [False]
 
 
+@pytest.mark.invariant("L2")
 async def test_refused_write_opens_a_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L2."""
     monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     received = asyncio.Event()
 
@@ -121,8 +121,8 @@ def parallel_saga() -> StoredDefinition:
     return stored(saga)
 
 
+@pytest.mark.invariant("S2", "L2")
 async def test_calls_end_before_the_executor_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """S2, L2."""
     monkeypatch.setattr(drivers, "INITIAL_BACKOFF_S", 0.001)
     happened: list[str] = []
     planted = asyncio.Event()

@@ -50,8 +50,8 @@ class Disk(sqlite3.Connection):
             super().execute(f"PRAGMA max_page_count = {Disk.pages}")
 
 
+@pytest.mark.invariant("S1", "S11", "S12")
 async def test_full_disk_suspends_sagas_without_calls_or_rollbacks(tmp_path: Path) -> None:
-    """S1, S11, S12."""
     answered = asyncio.Event()
     full = asyncio.Event()
 

@@ -163,9 +163,8 @@ def test_large_parallel_steps_outlast_a_long_call_while_memory_is_full():
     assert run(main) == "Committed"
 
 
+@pytest.mark.invariant("S12")
 def test_heartbeats_keep_a_large_saga_open_without_loading_it():
-    """S12."""
-
     async def main():
         async with watching_memory(max_running_bytes=BUDGET) as (rehearsal, loaded):
             client = await RawClient(rehearsal.channel).open(idle_s=30)
@@ -215,9 +214,8 @@ def test_abort_reaches_a_saga_that_was_just_opened():
     run(main)
 
 
+@pytest.mark.invariant("S12")
 def test_unloaded_saga_still_times_out():
-    """S12."""
-
     async def main():
         async with watching_memory(max_running_sagas=1) as (rehearsal, _):
             client = await RawClient(rehearsal.channel).open(idle_s=2)

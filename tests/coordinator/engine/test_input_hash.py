@@ -9,8 +9,8 @@ from amends_coordinator.engine.hashing import RECIPE, input_hash, is_hash_of
 pytestmark = pytest.mark.unit
 
 
+@pytest.mark.invariant("S9")
 def test_hash_matches_only_the_same_input_and_recipe() -> None:
-    """S9."""
     kept = input_hash(b"ten")
     assert is_hash_of(b"ten", value=kept, recipe=RECIPE)
     assert not is_hash_of(b"ninety-nine", value=kept, recipe=RECIPE)

@@ -59,8 +59,8 @@ class Participant:
 
 @pytest.mark.parametrize(("size_bytes", "most"), [(LARGE, LIMIT), (10, 20)])
 @in_cluster
+@pytest.mark.invariant("L1")
 async def test_only_calls_with_large_responses_reserve_memory(cluster, size_bytes, most):
-    """L1."""
     participant = Participant(size_bytes)
     node = await cluster.add(participant.answer, max_running_bytes=BUDGET)
     await start_many(node, one_step(), ["first"])
@@ -82,8 +82,8 @@ async def node_without_reservations(cluster):
 
 
 @in_cluster
+@pytest.mark.invariant("S10")
 async def test_abort_withdraws_an_action_that_waits_for_memory(cluster):
-    """S10."""
     node, participant = await node_without_reservations(cluster)
     await start_many(node, one_step(), ["late"])
     await node.engine.commands.abort("late", ACTOR)
@@ -105,8 +105,8 @@ async def test_stopping_node_leaves_a_call_that_waits_for_memory_unsent(cluster)
 
 
 @in_cluster
+@pytest.mark.invariant("L2")
 async def test_hung_participant_takes_no_reservations_from_another_with_the_same_method(cluster):
-    """L2."""
     node, _ = await node_without_reservations(cluster)
     await start_many(node, one_step(participant="other"), ["other"])
     await asyncio.sleep(2)
@@ -114,8 +114,8 @@ async def test_hung_participant_takes_no_reservations_from_another_with_the_same
 
 
 @in_cluster
+@pytest.mark.invariant("L2")
 async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
-    """L2."""
     node, _ = await node_without_reservations(cluster)
     saga = Saga("optional", input=ScenarioInput)
     retry = Retry(total_timeout=timedelta(seconds=10))

@@ -34,8 +34,8 @@ class ManualClock:
         return 0.5
 
 
+@pytest.mark.invariant("S7")
 async def test_lease_counts_from_the_start_of_the_latest_write() -> None:
-    """S7."""
     clock = ManualClock()
     lease = Lease(clock, ttl_s=10)
     seen = [lease.holds]  # nothing was proven yet
@@ -80,8 +80,8 @@ class StallingLedger(MemoryLedger):
         await super().heartbeat(now)
 
 
+@pytest.mark.invariant("S7", "L1")
 async def test_call_waits_for_a_heartbeat_after_the_lease_expires() -> None:
-    """S7, L1."""
     ttl_s = 0.2
     ledger = StallingLedger(lease_ttl_s=ttl_s)
 

@@ -28,8 +28,8 @@ ROOM = 5
 MANY = 50
 
 
+@pytest.mark.invariant("L1", "L2")
 async def test_backlog_runs_in_order_within_the_limit() -> None:
-    """L1, L2."""
     most = 0
     stages: list[RunningEngine] = []
 
@@ -51,8 +51,8 @@ async def test_backlog_runs_in_order_within_the_limit() -> None:
     assert max(places) < 2 * ROOM, first
 
 
+@pytest.mark.invariant("L1")
 async def test_new_sagas_do_not_starve_the_backlog() -> None:
-    """L1."""
     gate = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
@@ -128,8 +128,8 @@ async def test_wait_ends_on_timeout_cancellation_and_stop() -> None:
             await node.start("late")
 
 
+@pytest.mark.invariant("L1", "S2")
 async def test_next_node_finishes_the_sagas_of_a_stopped_node() -> None:
-    """L1, S2."""
     first = MemoryLedger()
 
     async def hang(request: CallRequest) -> AttemptResult:

@@ -30,8 +30,8 @@ def loaded_bytes(node):
 
 @pytest.mark.parametrize("cause", ["start", "signal", "hold", "timeout", "crash"])
 @in_cluster
+@pytest.mark.invariant("L1", "L2")
 async def test_large_sagas_that_are_all_due_queue_and_small_ones_pass(cluster, cause):
-    """L1, L2."""
     saga = order()
     if cause in ("signal", "timeout"):
         saga.wait_for("approval", DoResponse, timeout=MINUTE)
@@ -83,8 +83,8 @@ async def test_large_sagas_borrow_only_memory_that_small_ones_do_not_use(cluster
 
 @pytest.mark.parametrize(("delay_s", "state"), [(50, SagaState.COMMITTED), (70, SagaState.COMPENSATED)])
 @in_cluster
+@pytest.mark.invariant("S12")
 async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_memory(cluster, delay_s, state):
-    """S12."""
     saga = Saga("approval", input=ScenarioInput, timeout=HOUR)
     saga.wait_for("approval", DoResponse, timeout=MINUTE)
     node = await cluster.add(takes(100), max_running_bytes=BUDGET)
@@ -104,8 +104,8 @@ async def test_signal_counts_only_within_its_timeout_while_the_saga_waits_for_me
 
 @pytest.mark.parametrize("why", ["it arrived in time", "the wait is past the point of no return"])
 @in_cluster
+@pytest.mark.invariant("S12")
 async def test_signal_is_accepted_after_the_timeout_of_a_saga_that_waits_for_memory(cluster, why):
-    """S12."""
     saga = Saga("approval", input=ScenarioInput, timeout=HOUR)
     is_timely = why == "it arrived in time"
     if not is_timely:

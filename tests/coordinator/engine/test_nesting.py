@@ -108,8 +108,9 @@ async def test_timeout_reaches_a_child_under_a_hold(cluster):
 
 
 @in_cluster
+@pytest.mark.invariant("S10")
 async def test_abort_that_could_not_be_sent_does_not_wait_for_the_release(cluster):
-    """S10."""
+    """A parent's abort fails to reach its child once. It is sent again while the hold is still in place."""
     node = await cluster.add(**SLOW)
     await start_parent(node, family(1))
     await wait(MINUTE)

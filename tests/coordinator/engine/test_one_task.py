@@ -53,8 +53,8 @@ class Hanging:
         return await succeed(request)
 
 
+@pytest.mark.invariant("L2")
 async def test_successful_saga_uses_one_task() -> None:
-    """L2."""
     seen: list[set[asyncio.Task[object]]] = []
 
     async def answer(request: CallRequest) -> AttemptResult:
@@ -69,8 +69,8 @@ async def test_successful_saga_uses_one_task() -> None:
     assert len(seen[0]) == 1
 
 
+@pytest.mark.invariant("S5", "S10")
 async def test_task_continues_after_its_call_is_cancelled() -> None:
-    """S5, S10."""
     hanging = Hanging()
     async with running_engine(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as node:
         await node.start("s", "a", "b")
@@ -86,8 +86,8 @@ async def test_task_continues_after_its_call_is_cancelled() -> None:
         assert node.telemetry.failures == []
 
 
+@pytest.mark.invariant("S7")
 async def test_losing_ownership_cancels_the_call() -> None:
-    """S7."""
     hanging = Hanging()
     ledger = MemoryLedger()
 
@@ -105,8 +105,8 @@ async def test_losing_ownership_cancels_the_call() -> None:
 
 
 @pytest.mark.parametrize("turns", range(4))
+@pytest.mark.invariant("S7")
 async def test_stop_wins_over_a_simultaneous_call_cancellation(turns: int) -> None:
-    """S7."""
     hanging = Hanging()
     async with running_engine(MemoryLedger(), answer=hanging.answer, abort_grace_s=0.0) as node:
         await node.start("s", "a", "b")
@@ -134,8 +134,8 @@ class DelayedStartLedger(MemoryLedger):
         return started
 
 
+@pytest.mark.invariant("S11", "L1")
 async def test_start_survives_client_cancellation() -> None:
-    """S11, L1."""
     ledger = DelayedStartLedger()
     async with running_engine(ledger) as node:
         asking = asyncio.create_task(node.start("s", "a"))
@@ -158,8 +158,8 @@ def parallel_saga() -> StoredDefinition:
 
 
 @pytest.mark.parametrize("turns", range(6))
+@pytest.mark.invariant("S7")
 async def test_stop_during_the_last_answer_raises_no_error(turns: int) -> None:
-    """S7."""
     called = asyncio.Event()
     answered = asyncio.Event()
 

@@ -242,8 +242,8 @@ async def test_refund_waits_about_one_budget(cluster, form, count, outage):
 
 
 @in_cluster
+@pytest.mark.invariant("S5")
 async def test_stuck_compensations_keep_their_order_and_finish_after_the_outage(cluster):
-    """S5."""
     world = World("dead", "Undo")
     node = await cluster.add(world)
     await start(node, with_stock("chain"))
@@ -255,8 +255,8 @@ async def test_stuck_compensations_keep_their_order_and_finish_after_the_outage(
 
 
 @in_cluster
+@pytest.mark.invariant("S5")
 async def test_refund_waits_for_healthy_items_beside_a_hung_one(cluster):
-    """S5."""
     world = World("hung", "Undo", only="stock.79")
     node = await cluster.add(world)
     await start(node, with_stock("fan-out"), items=80)

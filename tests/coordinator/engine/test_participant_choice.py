@@ -41,8 +41,8 @@ def chosen(
 
 
 @pytest.mark.parametrize(("serving", "name"), [(["inn-1"], "inn-1"), ([], ""), (["inn-1", "inn-2"], "")])
+@pytest.mark.invariant("S2")
 def test_discovery_requires_exactly_one_participant(serving: list[str], name: str) -> None:
-    """S2."""
     assert chosen(row("book", Direction.ACTION, INN), serving={INN: serving}) == name
 
 
@@ -55,16 +55,16 @@ def test_explicit_participant_overrides_discovery(serving: list[str]) -> None:
 
 
 @pytest.mark.parametrize(("unsettled", "name"), [(True, "inn-1"), (False, "inn-2")])
+@pytest.mark.invariant("S2")
 def test_participant_is_pinned_after_an_unknown_outcome(*, unsettled: bool, name: str) -> None:
-    """S2."""
     again = row("book", Direction.ACTION, INN, participant="inn-1", unsettled=unsettled)
     assert chosen(again, serving={INN: ["inn-2"]}) == name
 
 
 @pytest.mark.parametrize("direction", [Direction.COMPENSATION, Direction.LOOKUP])
 @pytest.mark.parametrize("serving", [["inn-2"], [], ["inn-1", "inn-2"]])
+@pytest.mark.invariant("S4")
 def test_compensation_and_lookup_follow_the_action(direction: Direction, serving: list[str]) -> None:
-    """S4."""
     action = row("book", Direction.ACTION, INN, participant="inn-1")
     assert chosen(row("book", direction, INN), action, serving={INN: serving}) == "inn-1"
 

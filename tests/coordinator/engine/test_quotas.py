@@ -90,8 +90,8 @@ class Gate:
         return await succeed(request)
 
 
+@pytest.mark.invariant("L2")
 async def test_hung_participant_uses_only_its_quota() -> None:
-    """L2."""
     gate = Gate()
     async with running_engine(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
@@ -108,8 +108,8 @@ async def test_hung_participant_uses_only_its_quota() -> None:
         assert gate.most <= SHARE
 
 
+@pytest.mark.invariant("L2", "S12")
 async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> None:
-    """L2, S12."""
     gate = Gate()
     async with running_engine(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as node:
         for number in range(MANY):
@@ -133,8 +133,8 @@ async def test_saga_at_a_full_quota_unloads_without_spending_its_budget() -> Non
         assert sum(call.step == "slow" for call in node.participants.calls) == MANY
 
 
+@pytest.mark.invariant("L1", "L2")
 async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
-    """L1, L2."""
     gate = Gate("slow", "stuck")
     ledger = MemoryLedger()
 
@@ -154,8 +154,9 @@ async def test_saga_with_all_quotas_full_is_not_reloaded_in_a_loop() -> None:
         await all_commit(node, "slow")
 
 
+@pytest.mark.invariant("L1", "L2")
 async def test_recovery_respects_quotas() -> None:
-    """L1, L2."""
+    """A new node loads only a slow participant's share of the recovered sagas, so other sagas still run."""
     gate = Gate()
     ledger = MemoryLedger()
 
@@ -180,9 +181,8 @@ async def test_recovery_respects_quotas() -> None:
     assert again.most == SHARE
 
 
+@pytest.mark.invariant("L1", "L2")
 async def test_saga_in_backoff_yields_its_place() -> None:
-    """L1, L2."""
-
     async def answer(_: CallRequest) -> AttemptResult:
         return replace(TRY_LATER, retry_delay_us=1_000_000)
 
@@ -193,8 +193,8 @@ async def test_saga_in_backoff_yields_its_place() -> None:
         await eventually(lambda: len({call.saga_id for call in calls}) == ROOM, what="each saga has had an attempt")
 
 
+@pytest.mark.invariant("L1")
 async def test_abort_bypasses_a_full_quota() -> None:
-    """L1."""
     gate = Gate()
     async with running_engine(
         MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM, sweep_interval_s=60.0
@@ -211,8 +211,8 @@ async def test_abort_bypasses_a_full_quota() -> None:
         gate.open.set()
 
 
+@pytest.mark.invariant("L2")
 async def test_unreachable_participant_gets_only_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """L2."""
     monkeypatch.setattr(silence, "PROBE_LIMIT", 2)
     answers = asyncio.Event()
     lost = 0
@@ -262,8 +262,8 @@ def test_consecutive_failures_throttle_and_each_reply_adds_a_saga() -> None:
     assert not bank.throttle
 
 
+@pytest.mark.invariant("L1")
 def test_throttle_ends_when_a_service_gains_a_participant() -> None:
-    """L1."""
     quotas = new_quotas(200)
     service = key("shop.v1.ShopService")
     for _ in range(20):
@@ -274,8 +274,8 @@ def test_throttle_ends_when_a_service_gains_a_participant() -> None:
     assert not quotas.wait_cause(service, 0)
 
 
+@pytest.mark.invariant("L2")
 def test_reservation_holds_one_place_per_participant_until_released() -> None:
-    """L2."""
     quotas = new_quotas(4)
     freed = []
     bank = key("bank")
@@ -343,8 +343,8 @@ def test_sagas_that_crowd_each_other_out_are_not_loaded_again_until_a_call_ends(
     assert quotas.begin_claim() == dict.fromkeys((*queues, healthy), 1)
 
 
+@pytest.mark.invariant("L1")
 def test_backlog_stays_for_a_saga_queued_during_a_claim() -> None:
-    """L1."""
     backlogs = Backlogs(SystemClock())
     queue = key("bank", "b.Bank/Pay")
     other = key("bank", "b.Bank/Mail")
@@ -369,8 +369,8 @@ def test_queue_is_found_again_from_its_stored_name(reach: Reach, is_large: bool,
 
 
 @pytest.mark.parametrize("slow", [("a1", "a2"), ("a1", "a2", "a3")])
+@pytest.mark.invariant("L2")
 async def test_several_hung_participants_leave_room_for_the_others(slow: tuple[str, ...]) -> None:
-    """L2."""
     gate = Gate(*slow)
     async with running_engine(MemoryLedger(), answer=gate.answer, max_running_sagas=ROOM) as node:
         for name in slow:

@@ -103,8 +103,8 @@ async def test_every_second_renewal_is_stored(bench: Bench) -> None:
     assert bench.ledger.written == 5
 
 
+@pytest.mark.invariant("L1")
 async def test_lease_from_a_clock_that_was_ahead_ends_after_one_lease(bench: Bench) -> None:
-    """L1."""
     bench.clock.advance(86_400_000_000)
     await bench.registry.announce(announcement())
     bench.clock.advance(-86_400_000_000)

@@ -29,8 +29,8 @@ TURNS = 50
 """Event loop iterations to wait before asserting that nothing happened."""
 
 
+@pytest.mark.invariant("S7", "L1")
 async def test_exiting_driver_ignores_a_reload_request() -> None:
-    """S7, L1."""
     begun = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:
@@ -90,9 +90,8 @@ class DelayedStartLedger(MemoryLedger):
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["", "although the start is repeated"])
+@pytest.mark.invariant("S10")
 async def test_abort_during_the_insert_reaches_the_executor(*, again: bool) -> None:
-    """S10."""
-
     async def answer(request: CallRequest) -> AttemptResult:
         await asyncio.Event().wait()
         return await succeed(request)
@@ -111,8 +110,8 @@ async def test_abort_during_the_insert_reaches_the_executor(*, again: bool) -> N
             await node.end("s")
 
 
+@pytest.mark.invariant("S10")
 async def test_abort_reaches_the_executor_after_the_client_disconnects() -> None:
-    """S10."""
     begun = asyncio.Event()
 
     async def answer(request: CallRequest) -> AttemptResult:

@@ -42,8 +42,8 @@ class PurgingLedger(MemoryLedger):
         return self.emptied[-1]
 
 
+@pytest.mark.invariant("L2")
 async def test_purge_is_batched_and_reported_in_total() -> None:
-    """L2."""
     ledger = PurgingLedger()
     async with running_engine(ledger, retention_s=SOON_S) as node:
         for number in range(MANY):
@@ -55,8 +55,8 @@ async def test_purge_is_batched_and_reported_in_total() -> None:
         assert all(node.telemetry.purged)
 
 
+@pytest.mark.invariant("S11")
 async def test_purge_evicts_cached_sagas() -> None:
-    """S11."""
     async with running_engine(PurgingLedger(), retention_s=SOON_S) as node:
         await node.start("s", "a", payload=b"\x0a\x01x")
         await eventually(lambda: bool(node.telemetry.purged), what="it is purged")
@@ -78,8 +78,8 @@ async def test_purge_is_retried_after_errors() -> None:
         assert node.telemetry.outages == 0
 
 
+@pytest.mark.invariant("S11")
 async def test_zero_retention_never_purges() -> None:
-    """S11."""
     ledger = PurgingLedger(AssertionError("nobody was to look"))
     async with running_engine(ledger, retention_s=0) as node:
         await node.start("s")
@@ -102,8 +102,8 @@ class DeletingLedger(MemoryLedger):
         return len(self.batches) > 1 and await super().delete_expired(ids, written_before=written_before)
 
 
+@pytest.mark.invariant("S9", "L2")
 async def test_large_family_is_deleted_in_batches_with_its_root_last() -> None:
-    """S9, L2."""
     ledger = DeletingLedger()
     async with running_engine(ledger, retention_s=SOON_S, delete_after_s=2 * SOON_S) as node:
         ended = {"state": SagaState.COMMITTED, "due_time": None, "ended_time": 1, "updated_time": 1}
@@ -118,8 +118,8 @@ async def test_large_family_is_deleted_in_batches_with_its_root_last() -> None:
     assert ledger.store.records == {}
 
 
+@pytest.mark.invariant("S9", "S11")
 async def test_deleted_saga_is_not_served_from_a_cache() -> None:
-    """S9, S11."""
     async with running_engine(MemoryLedger(), retention_s=SOON_S, delete_after_s=4 * SOON_S) as node:
         for count in (1, 2):
             await node.start("s", "a")

@@ -188,8 +188,8 @@ async def test_compensations_go_first_and_methods_take_turns(cluster):
 @pytest.mark.parametrize("index", [0, 2 * HEAD], ids=["in memory", "in the ledger"])
 @pytest.mark.parametrize("cause", ["abort", "timeout"])
 @in_cluster
+@pytest.mark.invariant("S4", "S10")
 async def test_waiting_call_is_dropped_by_a_rollback(cluster, cause, index):
-    """S4, S10."""
     room = Mailroom(0)
     saga = Saga("late", input=Letter, timeout=60 * SECOND)
     saga.step("send", send(Letter())).compensated_by(recall(Letter()), by_key=True)

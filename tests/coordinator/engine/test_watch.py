@@ -341,8 +341,8 @@ async def test_stream_survives_unloading_the_saga() -> None:
         assert set(attempts) == {1, 2, 3, 4}
 
 
+@pytest.mark.invariant("L2")
 async def test_unreadable_saga_fails_only_its_subscribers() -> None:
-    """L2."""
     ledger = CountingLedger()
     async with running_engine(ledger) as node:
         await elsewhere(node, ledger, SAGA, SagaId("other"))

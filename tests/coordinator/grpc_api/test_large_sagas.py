@@ -329,8 +329,8 @@ async def test_large_responses_reserve_memory(monkeypatch):
 
 
 @pytest.mark.parametrize(("predates_limit", "outcome"), [(True, Committed), (False, Compensated)])
+@pytest.mark.invariant("S12")
 async def test_upgrade_rolls_back_no_saga_for_its_size(tmp_path, predates_limit, outcome):
-    """S12."""
     path = tmp_path / "old.db"
     saga = copies(12, waits_first=True)
     given = ScenarioInput(note=NOTE)

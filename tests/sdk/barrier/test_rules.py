@@ -64,8 +64,8 @@ def test_rule_tables(found: RowState, expected: tuple[Rule | None, ...]) -> None
     assert tuple(RULES[query].get(found) for query in Query) == expected
 
 
+@pytest.mark.invariant("S4")
 def test_unexpected_row_state_is_an_error() -> None:
-    """S4."""
     with pytest.raises(ValueError, match="unexpected barrier row state null for undo"):
         rule_for(UNDO, RowState.NULL)
 
@@ -80,8 +80,8 @@ def test_sealed_key_blocks_later_actions(query: Query, found: RowState) -> None:
 
 
 @pytest.mark.parametrize("found", RowState)
+@pytest.mark.invariant("S6")
 def test_retriable_lookup_never_seals(found: RowState) -> None:
-    """S6."""
     assert RULES[RETRIABLE_LOOKUP][found] is not Rule.ABSENT
     assert lookup_of(StepKind.RETRIABLE) is RETRIABLE_LOOKUP
 
@@ -111,8 +111,8 @@ def test_error_replies(do: Rule, code: grpc.StatusCode, sealed: bool) -> None:
     assert (("amends-sealed", "1") in verdict.trailers) == sealed
 
 
+@pytest.mark.invariant("S4")
 def test_success_replays_stored_response() -> None:
-    """S4."""
     assert verdict_of(RuleMatch(Rule.REPEAT, ROW), CALL) == Answer(response=b"response", abort_reason=b"sold out")
     assert verdict_of(RuleMatch(Rule.NOTHING, None), CALL) == Answer(response=b"")
     assert verdict_of(RuleMatch(Rule.RUN, None), CALL) is None

@@ -109,9 +109,8 @@ async def test_broken_transaction_is_never_reported_as_done(participant, caplog,
     assert participant.database.effects() == ["s-1"]
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_after_a_caught_integrity_error_is_recorded(participant):
-    """S4."""
-
     def body(session):
         write_effect(session)
         caught_integrity_error(session.alias)
@@ -124,8 +123,8 @@ async def test_rejection_after_a_caught_integrity_error_is_recorded(participant)
 
 
 @pytest.mark.parametrize("error", [ValueError("no mail server"), Rejected("too late")], ids=["error", "rejection"])
+@pytest.mark.invariant("S4")
 async def test_failing_on_commit_hook_does_not_hide_the_commit(participant, caplog, error):
-    """S4."""
     seen = []
 
     def hook():
@@ -239,8 +238,8 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("handler", "reason"), REFUSED, ids=[handler.__name__ for handler, _ in REFUSED])
+@pytest.mark.invariant("S2")
 async def test_misuse_is_refused_with_a_reason(sqlite_url, caplog, handler, reason):
-    """S2."""
     async with django_database_at(sqlite_url) as database:
         assert (await call_with(database, handler)).code is UNKNOWN
         assert reason in caplog.text
@@ -315,8 +314,8 @@ async def test_locked_sqlite_database_runs_nothing(sqlite_url, mode):
         assert database.effects() == ["s-1"]
 
 
+@pytest.mark.invariant("L1")
 async def test_unreachable_database_is_not_executed(tmp_path):
-    """L1."""
     async with (
         django_database_at(f"sqlite:///{tmp_path}/missing/file") as database,
         running_participant(database) as participant,
@@ -427,8 +426,8 @@ async def test_a_finished_handler_keeps_another_ones_cursor_open(sqlite_url):
         assert (await call_with(database, iterate)).effect_id == "[(1,)]"
 
 
+@pytest.mark.invariant("S4")
 async def test_a_leaked_transaction_does_not_reach_the_next_call(sqlite_url):
-    """S4."""
     found = []
 
     def leak(alias):

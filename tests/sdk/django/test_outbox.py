@@ -189,9 +189,8 @@ def saga_of(step):
 note = saga_of(write)
 
 
+@pytest.mark.invariant("O1")
 async def test_a_start_commits_with_its_transaction(new_url):
-    """O1."""
-
     def view():
         with pytest.raises(OutboxUseError, match="needs a transaction"):
             start_saga(note, Order("outside"))
@@ -222,8 +221,8 @@ async def test_a_start_commits_with_its_transaction(new_url):
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("O1", "O2")
 async def test_an_embedded_client_runs_the_starts_of_steps(new_url, tmp_path):
-    """O1, O2."""
     seen.clear()
     async with django_database(new_url("db")) as alias:
         await manage("migrate", database=alias)
@@ -258,8 +257,8 @@ async def test_commands_report_bad_arguments(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("O2")
 async def test_relay_command_delivers_until_sigterm(tmp_path):
-    """O2."""
     seen.clear()
     url = f"sqlite:///{tmp_path / 'db'}"
     ledger = f"sqlite:///{tmp_path / 'ledger'}"

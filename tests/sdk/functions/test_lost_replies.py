@@ -275,8 +275,8 @@ def test_refused_grpc_connection_is_a_rejection(post, policy):
     ids=["refused socket", "refused channel", "reset socket"],
 )
 @on_virtual_time
+@pytest.mark.invariant("S6")
 async def test_pivot_rolls_back_only_if_its_connection_never_opened(make_cause, rolls_back):
-    """S6."""
     cause = make_cause()
     service = Service("lost.Payments", barrier=False)
 

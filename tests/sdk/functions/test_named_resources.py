@@ -22,8 +22,8 @@ STALE = Rejected("no such seat", code=StatusCode.NOT_FOUND)
     ids=["stale", "error, stale", "error, stale twice", "stale before and after an error"],
 )
 @on_virtual_time
+@pytest.mark.invariant("S4")
 async def test_seat_is_freed_although_a_replica_lags(shop, errors):
-    """S4."""
     remaining = list(errors)
 
     @shop.service.step

@@ -33,8 +33,8 @@ def slow_search(shop, **declared):
 
 @each_declaration
 @on_virtual_time
+@pytest.mark.invariant("S5", "L1")
 async def test_functions_rollback_waits_only_for_a_step_with_an_effect(shop, declared, given, only_reads):
-    """S5, L1."""
     search = slow_search(shop, **declared)
 
     @shop.saga()
@@ -74,8 +74,8 @@ async def test_abort_does_not_wait_for_a_tried_read_after_a_restart(shop):
 
 @each_declaration
 @on_virtual_time
+@pytest.mark.invariant("S5", "L1")
 async def test_clients_rollback_waits_only_for_a_step_with_an_effect(shop, declared, given, only_reads):
-    """S5, L1."""
     search = slow_search(shop, **declared)
 
     async with Rehearsal({"shop": [shop.service]}) as rehearsal:
@@ -115,9 +115,8 @@ async def test_first_rejection_after_a_lost_request_counts_only_for_a_read(shop,
 
 
 @on_virtual_time
+@pytest.mark.invariant("S6")
 async def test_read_is_retried_after_a_rejection_past_the_pivot(shop):
-    """S6."""
-
     @shop.service.step(read_only=True)
     async def track(item: Item) -> None:
         shop.log.append("track")

@@ -19,8 +19,8 @@ ROLL_BACK = ("after-step.sync.pot", "after-step.async.pot", "after-step.exit.pot
 
 @pytest.mark.slow
 @pytest.mark.crash
+@pytest.mark.invariant("S3", "S4")
 async def test_each_effect_happens_once_or_is_undone(shop, tmp_path, monkeypatch):
-    """S3, S4."""
     monkeypatch.setattr(lease, "LEASE_S", 0.5)
     command = (sys.executable, "-m", killed.__name__, shop.client.target, tmp_path / "graph.db", *COMMIT, *ROLL_BACK)
     async with spawn_async(*command, cwd=CHECKOUT) as process:

@@ -130,8 +130,8 @@ async def test_unknown_id_is_not_found(url):
 
 
 @on_virtual_time
+@pytest.mark.invariant("O3")
 async def test_start_does_not_overtake_an_earlier_event_of_its_key(url):
-    """O3."""
     async with application(url) as app:
         with app.sessions.begin() as session:
             outbox.publish("placed", "order-7", b"{}", content_type="application/json", session=session)
@@ -167,8 +167,8 @@ async def test_stopped_relay_delivers_nothing(url):
 
 
 @on_virtual_time
+@pytest.mark.invariant("O1")
 async def test_request_does_not_commit_a_transaction_on_a_shared_connection(url):
-    """O1."""
     async with application(url, poolclass=StaticPool) as app:
         await asyncio.sleep(1)  # The relay's first poll ends.
         with app.sessions() as session:

@@ -28,9 +28,8 @@ from tests.support.waiting import GROWING_TIMEOUTS_S
 SECRET = "4111-1111-1111-1111"
 
 
+@pytest.mark.invariant("S4")
 async def test_success_has_no_amends_trailers() -> None:
-    """S4."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         assert current_step().key == "order-1/reserve/action"
         return ReserveResponse(reservation_id=request.sku)
@@ -41,9 +40,8 @@ async def test_success_has_no_amends_trailers() -> None:
     assert answer.trailers == {}
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_carries_its_reason() -> None:
-    """S4."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
         raise Rejected("nö: sold out\nfor today\0", reason="SOLD_OUT", code=grpc.StatusCode.OUT_OF_RANGE)
@@ -58,9 +56,8 @@ async def test_rejection_carries_its_reason() -> None:
     assert answer.trailers["shop-shelf"] == "7"
 
 
+@pytest.mark.invariant("S4")
 async def test_long_rejection_is_truncated() -> None:
-    """S4."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         raise Rejected("ü" * 100_000, reason="R" * 100_000)
 
@@ -69,9 +66,8 @@ async def test_long_rejection_is_truncated() -> None:
     assert answer.text == "ü" * 170
 
 
+@pytest.mark.invariant("S4")
 async def test_try_later_reports_not_executed_and_delay() -> None:
-    """S4."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         raise TryLater("stocktaking", timedelta(seconds=3))
 
@@ -84,9 +80,8 @@ async def test_try_later_reports_not_executed_and_delay() -> None:
     assert info.retry_delay.ToTimedelta() == timedelta(seconds=3)
 
 
+@pytest.mark.invariant("S10")
 async def test_abort_saga_succeeds_with_truncated_reason() -> None:
-    """S10."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
         current_step().abort_saga("a" + "ß" * 400)
@@ -97,9 +92,8 @@ async def test_abort_saga_succeeds_with_truncated_reason() -> None:
     assert answer.trailers == {"shop-shelf": "7", "amends-abort-bin": ("a" + "ß" * 255).encode()}
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_overrides_abort_saga() -> None:
-    """S4."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         current_step().abort_saga("not needed")
         raise Rejected("sold out")
@@ -109,9 +103,8 @@ async def test_rejection_overrides_abort_saga() -> None:
     assert "amends-abort-bin" not in answer.trailers
 
 
+@pytest.mark.invariant("S4")
 async def test_unexpected_exception_is_logged_and_masked(caplog: pytest.LogCaptureFixture) -> None:
-    """S4."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         raise ValueError(f"card {SECRET}")
 
@@ -200,8 +193,8 @@ async def test_code_that_looks_like_a_rejection_gets_a_warning(code, warns, capl
     assert (f"ended with {code}, which is no rejection" in caplog.text) is warns
 
 
+@pytest.mark.invariant("S4")
 async def test_a_deadline_cancels_the_handler() -> None:
-    """S4."""
     cancelled = asyncio.Event()
     left_s = []
 
@@ -246,8 +239,8 @@ async def test_ordinary_call_has_no_step() -> None:
             assert "raised NotInStep" in answer.text
 
 
+@pytest.mark.invariant("S2")
 async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
     runs: list[str] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -267,8 +260,8 @@ async def test_malformed_step_is_not_run(caplog: pytest.LogCaptureFixture) -> No
     assert any("incomplete or malformed" in record.getMessage() for record in caplog.records)
 
 
+@pytest.mark.invariant("L2")
 async def test_call_over_capacity_is_not_executed() -> None:
-    """L2."""
     begun = asyncio.Event()
     go_on = asyncio.Event()
 
@@ -290,8 +283,8 @@ async def test_call_over_capacity_is_not_executed() -> None:
     assert after == [grpc.StatusCode.OK, grpc.StatusCode.OK]
 
 
+@pytest.mark.invariant("S2")
 async def test_trace_context_is_current_only_during_the_call() -> None:
-    """S2."""
     seen: list[tuple[str, str, str]] = []
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:

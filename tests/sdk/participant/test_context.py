@@ -40,8 +40,9 @@ ACTION = {key: value for key, value in COMPENSATION.items() if "action" not in k
 }
 
 
+@pytest.mark.invariant("S2")
 def test_metadata_becomes_a_step() -> None:
-    """S2."""
+    """`StepContext` reads each of its fields from the call's gRPC metadata."""
     step = StepContext.from_metadata(COMPENSATION.items(), time_remaining=lambda: 1.5)
 
     assert step == StepContext.from_metadata(COMPENSATION.items())
@@ -62,8 +63,8 @@ def test_metadata_becomes_a_step() -> None:
     assert step.time_remaining() == 1.5
 
 
+@pytest.mark.invariant("S2")
 def test_an_action_has_no_action_key() -> None:
-    """S2."""
     step = StepContext.from_metadata(ACTION.items())
     assert step.action_key is None
     assert step.action_key_uuid is None
@@ -85,8 +86,8 @@ def test_repr_omits_unrelated_metadata() -> None:
 
 
 @pytest.mark.parametrize("missing", ["amends-step", "amends-kind", "amends-direction", "amends-attempt"])
+@pytest.mark.invariant("L2")
 def test_missing_metadata_is_named(missing: str) -> None:
-    """L2."""
     with pytest.raises(NotInStep, match=f"{missing} is missing"):
         StepContext.from_metadata((key, value) for key, value in ACTION.items() if key != missing)
 
@@ -102,28 +103,27 @@ def test_missing_metadata_is_named(missing: str) -> None:
         ("amends-action-target", "nobody"),
     ],
 )
+@pytest.mark.invariant("L2")
 def test_malformed_metadata_is_refused(key: str, value: str) -> None:
-    """L2."""
     with pytest.raises(NotInStep, match="incomplete or malformed"):
         StepContext.from_metadata({**ACTION, key: value}.items())
 
 
+@pytest.mark.invariant("S2")
 def test_idempotency_key_without_saga_id_is_not_a_step() -> None:
-    """S2."""
     with pytest.raises(NotInStep, match="not a step of a saga"):
         StepContext.from_metadata([("idempotency-key", "abc"), ("some-bin", b"\0")])
 
 
+@pytest.mark.invariant("L2")
 def test_bytes_value_counts_as_missing() -> None:
-    """L2."""
     metadata: dict[str, str | bytes] = {**ACTION, "amends-ledger": b"staging"}
     with pytest.raises(NotInStep, match="amends-ledger is missing"):
         StepContext.from_metadata(metadata.items())
 
 
+@pytest.mark.invariant("S2")
 async def test_current_step_propagates_to_tasks_and_threads() -> None:
-    """S2."""
-
     async def handler(saga: str) -> list[str]:
         metadata = {**ACTION, "amends-saga-id": saga, "idempotency-key": f"{saga}/reserve/action"}
         with step_context(StepContext.from_metadata(metadata.items())):
@@ -137,8 +137,8 @@ async def test_current_step_propagates_to_tasks_and_threads() -> None:
         current_step()
 
 
+@pytest.mark.invariant("S11")
 def test_abort_saga_after_return_raises() -> None:
-    """S11."""
     with step_context(StepContext.from_metadata(ACTION.items())) as step:
         step.abort_saga("first")
         step.abort_saga("second")
@@ -148,8 +148,8 @@ def test_abort_saga_after_return_raises() -> None:
 
 
 @given(text=st.text(st.characters(codec=None)), limit=st.integers(0, 40))
+@pytest.mark.invariant("L2")
 def test_cut_utf8_keeps_whole_characters(text: str, limit: int) -> None:
-    """L2."""
     cut = cut_utf8(text, limit)
     whole = text.encode("utf-8", "replace")
     assert len(cut) <= limit
@@ -159,8 +159,8 @@ def test_cut_utf8_keeps_whole_characters(text: str, limit: int) -> None:
     cut.decode("utf-8")
 
 
+@pytest.mark.invariant("S4")
 def test_action_response_is_parsed_or_names_missing_import() -> None:
-    """S4."""
     step = StepContext.from_metadata(COMPENSATION.items())
     assert step.action_response is None
     answered = timeline_pb2.DoResponse(effect_id="e-1")

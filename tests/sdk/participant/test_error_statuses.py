@@ -35,8 +35,8 @@ def details(refusal: wire.Refusal) -> status_pb2.Status:
 
 
 @pytest.mark.parametrize("code", REFUSING, ids=_name)
+@pytest.mark.invariant("S4")
 def test_rejected_carries_code_and_reason(code: grpc.StatusCode) -> None:
-    """S4."""
     sent = wire.rejected(Rejected("card declined", reason="CARD_DECLINED", code=code), participant="payments")
     status = details(sent)
     info = error_details_pb2.ErrorInfo()
@@ -49,8 +49,8 @@ def test_rejected_carries_code_and_reason(code: grpc.StatusCode) -> None:
 
 
 @pytest.mark.parametrize("code", PROVING_NOTHING, ids=_name)
+@pytest.mark.invariant("S4")
 def test_rejected_accepts_only_rejection_codes(code: grpc.StatusCode) -> None:
-    """S4."""
     with pytest.raises(ValueError, match="not a rejection code") as caught:
         Rejected("no", code=code)
     assert "FAILED_PRECONDITION" in str(caught.value)

@@ -140,9 +140,8 @@ async def intercepted(
         yield channel
 
 
+@pytest.mark.invariant("S2")
 async def test_interceptor_may_replace_metadata() -> None:
-    """S2."""
-
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         return ReserveResponse(reservation_id=current_step().key)
 
@@ -184,8 +183,8 @@ async def test_interceptors_see_every_call_as_in_any_server() -> None:
 
 
 @pytest.mark.parametrize("around", [False, True], ids=["before the call", "around the handler"])
+@pytest.mark.invariant("S4")
 async def test_interceptor_exception_is_masked(around: bool, caplog: pytest.LogCaptureFixture) -> None:
-    """S4."""
     with caplog.at_level(logging.INFO, "amends.participant"):
         async with intercepted(Failing(lambda: ValueError(f"card {SECRET}"), around=around)) as channel:
             answer = await reserve(channel, as_step())
@@ -227,8 +226,8 @@ class Talking(ServerReflectionServicer):  # type: ignore[misc] # grpcio-reflecti
             raise self._fault
 
 
+@pytest.mark.invariant("S4")
 async def test_stream_exceptions_are_masked_and_rejections_sent() -> None:
-    """S4."""
     ends: list[tuple[grpc.StatusCode, str]] = []
     for fault in (Rejected("not for you"), ValueError(f"card {SECRET}")):
         server = ParticipantServer("talk", coordinator=NO_COORDINATOR, stop_grace_s=0)

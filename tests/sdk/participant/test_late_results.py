@@ -35,8 +35,8 @@ def test_retry_takes_only_a_result_that_it_missed(verdict, is_lost, retry, expec
 
 
 @pytest.mark.parametrize(("unknown", "is_sealed"), [("2 3", True), ("1 2 3", False), ("2 3 0", False), ("", False)])
+@pytest.mark.invariant("S4")
 def test_rejection_is_sealed_only_if_no_attempt_ran_elsewhere(unknown, is_sealed):
-    """S4."""
     results = LateResults()
     results.join(attempt(3))
     results.keep(attempt(2), DECLINED, is_lost=True)

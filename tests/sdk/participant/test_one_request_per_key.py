@@ -65,8 +65,8 @@ async def test_fifty_mixed_calls_at_once_run_one_body_at_a_time() -> None:
     assert len(served) == 1
 
 
+@pytest.mark.invariant("S2", "S5")
 async def test_duplicate_waits_for_cancelled_handler_to_finish() -> None:
-    """S2, S5."""
     began = asyncio.Event()
     goes_on = asyncio.Event()
     events = list[str]()
@@ -100,8 +100,8 @@ async def test_duplicate_waits_for_cancelled_handler_to_finish() -> None:
     assert events[:2] == ["the first ends", "the copy begins"]
 
 
+@pytest.mark.invariant("S4")
 async def test_a_request_that_does_not_parse_does_not_run() -> None:
-    """S4."""
     async with serving(not_to_be_called) as channel:
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{RESERVE}")
         with pytest.raises(grpc.aio.AioRpcError) as caught:

@@ -225,8 +225,8 @@ async def test_retry_takes_the_result_of_a_slow_run(serving, declines, caplog):
 
 
 @pytest.mark.parametrize("style", ["declared", "client-driven"])
+@pytest.mark.invariant("L2")
 async def test_steps_that_wait_for_sagas_free_their_threads(serving, style):
-    """L2."""
     service = new_service()
     runs = Counter()
 

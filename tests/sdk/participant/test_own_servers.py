@@ -87,9 +87,8 @@ async def own_sync_server(
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
+@pytest.mark.invariant("S4")
 async def test_own_servers_answer_as_participant_server_does(end: End) -> None:
-    """S4."""
-
     async def asynchronous(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
         return end()
@@ -110,8 +109,8 @@ async def test_own_servers_answer_as_participant_server_does(end: End) -> None:
     assert synchronous == await answer_of_plain(plain)
 
 
+@pytest.mark.invariant("S4")
 async def test_context_abort_and_set_code_pass_through_sync_server() -> None:
-    """S4."""
     for behaviour in GRPCS_WAYS:
         async with own_sync_server(behaviour) as channel:
             assert await reserve(channel, as_step()) == Answer(ABORTED, "once more", {})
@@ -179,8 +178,8 @@ def ended(end: EndThrough, kind: str) -> tuple[grpc.StatusCode, str | None]:
 
 
 @pytest.mark.parametrize("kind", ["Once", "Often"])
+@pytest.mark.invariant("S4")
 def test_sync_server_masks_exceptions_of_non_steps(kind: str) -> None:
-    """S4."""
     assert ended(lambda _: refuse(), kind) == (grpc.StatusCode.OUT_OF_RANGE, "sold out")
     assert ended(lambda context: context.abort(ABORTED, "once more"), kind) == (ABORTED, "once more")
     code, text = ended(lambda _: fail(), kind)
@@ -188,8 +187,8 @@ def test_sync_server_masks_exceptions_of_non_steps(kind: str) -> None:
     assert "secret" not in (text or "")
 
 
+@pytest.mark.invariant("S2")
 async def test_sync_server_enforces_keys_and_capacity() -> None:
-    """S2."""
     began = threading.Event()
     goes_on = threading.Event()
     ran = list[str]()
@@ -219,8 +218,8 @@ async def test_sync_server_enforces_keys_and_capacity() -> None:
     assert ran[:2] == ["1 begins", "1 ends"]  # a call cancelled at that moment may still run afterwards
 
 
+@pytest.mark.invariant("S4")
 async def test_guard_runs_in_sync_server_thread() -> None:
-    """S4."""
     guard = RecordingGuard(None)
     threads = list[int]()
 
@@ -238,8 +237,8 @@ async def test_guard_runs_in_sync_server_thread() -> None:
     assert guard.asked == [("returned", threads[0]), ("Rejected", threads[1])]
 
 
+@pytest.mark.invariant("S5")
 async def test_wait_idle_covers_handler_threads() -> None:
-    """S5."""
     began = threading.Event()
     goes_on = threading.Event()
 
@@ -258,8 +257,8 @@ async def test_wait_idle_covers_handler_threads() -> None:
     assert await interceptor.wait_idle(LONG_S)
 
 
+@pytest.mark.invariant("L1")
 async def test_announcer_registers_servicers_or_service_names() -> None:
-    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port:
         for number, what in enumerate(({"servicers": [Inventory()]}, {"services": [SERVICE]})):
@@ -299,8 +298,8 @@ async def test_announcer_without_capacity_warns_once_and_registers(caplog, given
 
 
 @pytest.mark.provokes("no-capacity")
+@pytest.mark.invariant("L1")
 async def test_sync_announcer_registers_and_reports_conflicts() -> None:
-    """L1."""
     registry = Registry()
 
     def program(coordinator: str) -> str:
@@ -333,8 +332,9 @@ async def test_sync_announcer_registers_and_reports_conflicts() -> None:
         ({"services": ["shop.v1.Nothing"]}, "no imported _pb2 module describes the service shop.v1.Nothing"),
     ],
 )
+@pytest.mark.invariant("L2")
 def test_invalid_announcer_arguments(arguments: dict[str, object], sentence: str) -> None:
-    """L2."""
+    """Each invalid argument raises `InvalidParticipantError` with a message of its own."""
     usual: dict[str, object] = {
         "name": "inventory",
         "coordinator": NO_COORDINATOR,
@@ -345,8 +345,8 @@ def test_invalid_announcer_arguments(arguments: dict[str, object], sentence: str
         Announcer(**{**usual, **arguments})  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose
 
 
+@pytest.mark.invariant("L1")
 def test_announcer_accepts_explicit_descriptors() -> None:
-    """L1."""
     files = descriptor_pb2.FileDescriptorSet(file=[descriptor_pb2.FileDescriptorProto(name="far.proto")])
     with SyncAnnouncer(
         Announcer(

@@ -36,8 +36,8 @@ async def test_ok_without_a_response_is_retried(caplog: pytest.LogCaptureFixture
             assert (await registry.next_registered()).name == "inventory"
 
 
+@pytest.mark.invariant("L1")
 async def test_registers_services_and_deregisters_on_stop() -> None:
-    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port:
         async with inventory(port, capacity=7) as server:
@@ -59,8 +59,8 @@ async def test_registers_services_and_deregisters_on_stop() -> None:
         assert instance.instance_id.endswith(".checked")
 
 
+@pytest.mark.invariant("L1")
 async def test_every_start_is_a_new_instance() -> None:
-    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port:
         server = inventory(port)
@@ -75,15 +75,15 @@ async def test_every_start_is_a_new_instance() -> None:
 @pytest.mark.parametrize(
     ("advertise", "told"), [("payments.example", "payments.example:{}"), ("10.0.0.7:99", "10.0.0.7:99")]
 )
+@pytest.mark.invariant("L1")
 async def test_the_advertised_address_is_announced(advertise: str, told: str) -> None:
-    """L1."""
     registry = Registry()
     async with serving_registry(registry) as port, inventory(port, advertise=advertise) as server:
         assert (await registry.next_registered()).instance.address == told.format(server.port) == server.address
 
 
+@pytest.mark.invariant("L1")
 async def test_renews_after_a_third_of_the_lease() -> None:
-    """L1."""
     registry = Registry(lease=timedelta(milliseconds=300))
     async with serving_registry(registry) as port, inventory(port):
         first = await registry.next_registered()
@@ -112,8 +112,8 @@ async def test_registers_with_a_coordinator_that_starts_later(caplog: pytest.Log
     assert "is announced to" in lines[1]
 
 
+@pytest.mark.invariant("L1")
 async def test_lost_connection_triggers_early_renewal(caplog: pytest.LogCaptureFixture) -> None:
-    """L1."""
     before = Registry()
     after = Registry()
 
@@ -155,8 +155,8 @@ async def test_closed_connection_suggests_tls_only_before_plaintext_has_worked(
     assert ("requires TLS" in caplog.text) != was_announced
 
 
+@pytest.mark.invariant("L2")
 async def test_failed_registration_is_retried() -> None:
-    """L2."""
     registry = Registry()
     registry.refusal = (grpc.StatusCode.UNAVAILABLE, "the ledger is away", "LEDGER_UNAVAILABLE")
     async with serving_registry(registry) as port, inventory(port) as server:
@@ -167,8 +167,8 @@ async def test_failed_registration_is_retried() -> None:
             await server.announced()
 
 
+@pytest.mark.invariant("L2")
 async def test_a_descriptor_conflict_ends_serving() -> None:
-    """L2."""
     registry = Registry()
     registry.refusal = CONFLICT
     async with serving_registry(registry) as port, asyncio.timeout(10):

@@ -39,15 +39,15 @@ class PickyInventory(Inventory):
     """Derives from a servicer, not from the generated class itself."""
 
 
+@pytest.mark.invariant("S1")
 def test_service_and_responses_are_found_through_the_generated_base() -> None:
-    """S1."""
     for servicer in (Inventory(), PickyInventory()):
         (service,) = read_servicer(servicer)
         assert service.name == SERVICE
 
 
+@pytest.mark.invariant("S1")
 def test_descriptors_are_complete_and_in_order() -> None:
-    """S1."""
     pool = descriptor_pool.DescriptorPool()
     for file in descriptors_of(read_servicer(Inventory())).file:
         pool.AddSerializedFile(file.SerializeToString())
@@ -85,8 +85,8 @@ class PlainStream(HealthServicer):  # type: ignore[misc] # grpcio-health-checkin
     def Watch(self, request: object, context: object) -> None: ...
 
 
+@pytest.mark.invariant("L2")
 def test_invalid_servicer_is_rejected() -> None:
-    """L2."""
     half = HalfInventory()  # type: ignore[abstract] # pyright: ignore[reportAbstractUsage] # the planted mistake
     for servicer, sentence in (
         (Inventory, r"Inventory is a class: give add\(\) an instance"),
@@ -103,8 +103,8 @@ def test_invalid_servicer_is_rejected() -> None:
             ParticipantServer("inventory", coordinator="localhost:7070").add(servicer)
 
 
+@pytest.mark.invariant("L2")
 def test_a_service_is_added_once() -> None:
-    """L2."""
     server = ParticipantServer("inventory", coordinator="localhost:7070")
     server.add(Inventory())
     with pytest.raises(InvalidParticipantError, match=f"{SERVICE} was added already"):
@@ -139,8 +139,9 @@ def test_two_services_can_be_served_by_one_class() -> None:
         ({"host": "0.0.0.0"}, "cannot connect to host="),  # noqa: S104 - must be rejected
     ],
 )
+@pytest.mark.invariant("L2")
 def test_invalid_server_arguments(arguments: dict[str, object], sentence: str) -> None:
-    """L2."""
+    """Each invalid argument raises `InvalidParticipantError` with a message of its own."""
     usual: dict[str, object] = {"name": "payments", "coordinator": "localhost:7070"}
     with pytest.raises(InvalidParticipantError, match=sentence):
         ParticipantServer(**{**usual, **arguments})  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose

@@ -32,8 +32,8 @@ from tests.support.participant.registry import Registry, serving_registry
 from tests.support.processes import CHECKOUT, spawn_async
 
 
+@pytest.mark.invariant("L1")
 async def test_health_is_served_for_the_process_and_each_service() -> None:
-    """L1."""
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
     server.add(Inventory())
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
@@ -43,8 +43,8 @@ async def test_health_is_served_for_the_process_and_each_service() -> None:
         assert caught.value.code() is grpc.StatusCode.NOT_FOUND
 
 
+@pytest.mark.invariant("L2")
 async def test_port_in_use_is_an_error() -> None:
-    """L2."""
     first = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
     first.add(Inventory())
     async with first:
@@ -56,8 +56,8 @@ async def test_port_in_use_is_an_error() -> None:
             _ = second.port
 
 
+@pytest.mark.invariant("L2")
 async def test_lifecycle_misuse_is_an_error() -> None:
-    """L2."""
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR)
     with pytest.raises(NotStartedError, match=r"await start\(\) first"):
         _ = server.port
@@ -76,8 +76,8 @@ async def test_lifecycle_misuse_is_an_error() -> None:
         await server.stop()
 
 
+@pytest.mark.invariant("S4")
 async def test_stop_finishes_running_calls_before_deregistering() -> None:
-    """S4."""
     begun = asyncio.Event()
     go_on = asyncio.Event()
     registry = Registry()
@@ -136,8 +136,8 @@ async def test_stop_turns_new_steps_away_before_the_port_closes(monkeypatch) -> 
     assert handled == ["sku-1", "no step"]
 
 
+@pytest.mark.invariant("S4")
 async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None:
-    """S4."""
     begun = asyncio.Event()
     cleaned_up = asyncio.Event()
 
@@ -165,8 +165,8 @@ async def test_calls_that_outlast_the_grace_are_cancelled_and_clean_up() -> None
                 await call
 
 
+@pytest.mark.invariant("L1")
 async def test_stuck_thread_does_not_block_stop(caplog: pytest.LogCaptureFixture) -> None:
-    """L1."""
     begun = threading.Event()
     go_on = threading.Event()
 

@@ -49,9 +49,8 @@ from tests.support.waiting import GROWING_TIMEOUTS_S, eventually
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)
+@pytest.mark.invariant("S4")
 async def test_sync_handler_replies_like_async_handler(end: End) -> None:
-    """S4."""
-
     async def asynchronous(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
         context.set_trailing_metadata((("shop-shelf", "7"),))
         return end()
@@ -67,8 +66,8 @@ async def test_sync_handler_replies_like_async_handler(end: End) -> None:
     assert ReserveResponse.FromString(answer.response).reservation_id != "made up"
 
 
+@pytest.mark.invariant("L2")
 async def test_base_exception_in_thread_fails_only_its_call() -> None:
-    """L2."""
     ends: list[type[BaseException]] = [SystemExit, asyncio.CancelledError]
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -81,9 +80,8 @@ async def test_base_exception_in_thread_fails_only_its_call() -> None:
         assert f"raised {end.__name__}" in answer.text
 
 
+@pytest.mark.invariant("S4")
 async def test_sync_handler_returning_awaitable_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """S4."""
-
     async def later() -> ReserveResponse:
         raise AssertionError("not to be begun")
 
@@ -97,9 +95,8 @@ async def test_sync_handler_returning_awaitable_is_reported(caplog: pytest.LogCa
     assert "is sync but returned an awaitable" in caplog.text
 
 
+@pytest.mark.invariant("S4")
 async def test_invalid_trailers_raise_when_set() -> None:
-    """S4."""
-
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         with pytest.raises(TypeError, match="invalid trailer"):
             context.set_trailing_metadata(cast("tuple[tuple[str, str]]", (("shelf", 7),)))
@@ -108,14 +105,14 @@ async def test_invalid_trailers_raise_when_set() -> None:
     assert await answer_of_plain(behaviour) == Answer(OK, "", {}, b"")
 
 
+@pytest.mark.invariant("S4")
 async def test_context_abort_and_set_code_pass_through_thread() -> None:
-    """S4."""
     for behaviour in GRPCS_WAYS:
         assert await answer_of_plain(behaviour) == Answer(ABORTED, "once more", {})
 
 
+@pytest.mark.invariant("S4")
 async def test_sync_handler_gets_sync_context() -> None:
-    """S4."""
     seen: list[object] = []
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
@@ -136,8 +133,8 @@ async def test_sync_handler_gets_sync_context() -> None:
     assert seen == ["reserve", True, "ipv4", True, [b"insecure"]]
 
 
+@pytest.mark.invariant("L2")
 async def test_blocked_thread_does_not_block_other_calls() -> None:
-    """L2."""
     at_once = threading.Semaphore(0)
     released = threading.Event()
     most = 0
@@ -172,8 +169,8 @@ async def _release(channel: grpc.aio.Channel) -> grpc.StatusCode:
     return await call.code()
 
 
+@pytest.mark.invariant("S2", "S5")
 async def test_cancelled_call_holds_slot_and_key_until_thread_ends() -> None:
-    """S2, S5."""
     began = threading.Event()
     goes_on = threading.Event()
     told = threading.Event()
@@ -212,8 +209,8 @@ async def _until_it_is_taken(channel: grpc.aio.Channel) -> Answer:
                 return answer
 
 
+@pytest.mark.invariant("S5")
 async def test_call_without_a_free_thread_is_turned_away() -> None:
-    """S5."""
     began = threading.Event()
     goes_on = threading.Event()
     ran = list[str]()
@@ -249,8 +246,8 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
     assert ran == ["first", "next"]
 
 
+@pytest.mark.invariant("S4")
 async def test_guard_runs_in_handler_thread() -> None:
-    """S4."""
     guard = RecordingGuard(None)
     threads = set[int]()
 
@@ -293,8 +290,8 @@ class SlowGuard(RecordingGuard):
         return Committed(response=b"")
 
 
+@pytest.mark.invariant("S4")
 async def test_commit_survives_cancellation_and_shutdown() -> None:
-    """S4."""
     guard = SlowGuard()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
@@ -316,9 +313,8 @@ async def test_commit_survives_cancellation_and_shutdown() -> None:
     assert guard.committed
 
 
+@pytest.mark.invariant("S4")
 async def test_handler_cannot_override_guard_verdict() -> None:
-    """S4."""
-
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         current_step().state.guard = RecordingGuard(Refusal(code=ABORTED, text="a copy is running"))
         try:

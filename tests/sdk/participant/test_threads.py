@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.unit, pytest.mark.version_matrix]
 BOUND_S = 10
 
 
+@pytest.mark.invariant("S4", "S5")
 async def test_wait_survives_repeated_cancellation() -> None:
-    """S4, S5."""
     work: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     waiting = asyncio.create_task(wait_uninterrupted(work))
     for _ in range(3):
@@ -30,8 +30,8 @@ async def test_wait_survives_repeated_cancellation() -> None:
     await waiting
 
 
+@pytest.mark.invariant("S5")
 async def test_cancellation_propagates_after_thread_ends() -> None:
-    """S5."""
     begun = threading.Event()
     goes_on = threading.Event()
     abandoned = list[bool]()
@@ -60,9 +60,8 @@ async def test_cancellation_propagates_after_thread_ends() -> None:
         await threads.run(course(), abandoned=lambda: None)
 
 
+@pytest.mark.invariant("L2")
 async def test_run_sync_raises_if_coroutine_suspends() -> None:
-    """L2."""
-
     async def waits() -> None:
         await asyncio.sleep(0)
 

@@ -101,8 +101,8 @@ def test_lost_request_is_retried() -> None:
     assert [step.attempt for step in servicer.seen] == [2]
 
 
+@pytest.mark.invariant("S2")
 def test_lost_reply_is_retried_with_the_same_key() -> None:
-    """S2."""
     servicer = Steps()
 
     async def lose(site: CallSite, send: Callable[[], Awaitable[Answer]]) -> Answer:

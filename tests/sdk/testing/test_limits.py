@@ -68,8 +68,8 @@ def test_fault_at_the_first_attempt_meets_the_call_that_runs(limit):
     assert "/action waits for " in rehearsal.timeline()
 
 
+@pytest.mark.invariant("S13")
 def test_kill_leaves_queued_calls_without_doubt():
-    """S13."""
     ran = []
 
     async def rehearse():

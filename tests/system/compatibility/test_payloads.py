@@ -68,8 +68,8 @@ async def play(role, tree, node):
 
 
 @pytest.mark.sampled(1)
+@pytest.mark.invariant("S9")
 async def test_running_sagas_finish_and_their_requests_can_be_repeated(later_release, running, tmp_path):
-    """S9."""
     node = await running(coordinator(tmp_path, PYTHONPATH=python_path(later_release)))
     released = await running(participant(later_release, node, tmp_path))
     await play("begin", later_release, node)

@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.crash]
 
 
 @pytest.mark.parametrize("released", [True, False], ids=["released", "current"])
+@pytest.mark.invariant("S2", "S4")
 async def test_resumed_run_neither_erases_nor_doubles_an_effect(released, request, tmp_path):
-    """S2, S4."""
     store = Store()
     tree = request.getfixturevalue("release_0_1_0_second") if released else CHECKOUT
 

@@ -62,8 +62,8 @@ async def commit(client, saga, seconds=0.0):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.invariant("L2")
 async def test_frozen_replica_rolls_nothing_back(tmp_path, monkeypatch):
-    """L2."""
     frames = count_frames(monkeypatch)
     saga = naps(SECOND / 4, Retry(initial_delay=SECOND / 50, maximum_delay=SECOND / 10, total_timeout=15 * SECOND))
     async with proxied(tmp_path, CHECKOUT, replicas=2) as (client, _):

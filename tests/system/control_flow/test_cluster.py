@@ -20,8 +20,8 @@ ITEMS = 100
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S3", "S11")
 async def test_signal_at_another_node_during_a_fan_out_is_traced(postgres_ledger, tmp_path):
-    """S3, S11."""
     saga = Saga("s", input=Order, output=Order)
     each = saga.for_each("each", saga.input.names, lambda name: work(Job(name)))
     saga.step("rush", work(Job()), when=saga.input.rush)
@@ -56,8 +56,8 @@ async def test_signal_at_another_node_during_a_fan_out_is_traced(postgres_ledger
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S12")
 async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, tmp_path):
-    """S12."""
     saga = Saga("s", input=Order)
     nap = timedelta(seconds=2)
     saga.sleep("nap", nap)

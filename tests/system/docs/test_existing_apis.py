@@ -43,8 +43,8 @@ def test_static_participant_is_retried_and_looked_up_with_one_name(terminal):
 
 
 @pytest.mark.expects_warning("status-is-no-rejection")  # The mock answers ABORTED for a busy disk.
+@pytest.mark.invariant("S4")
 def test_recipes_delete_only_their_own_resources_and_get_no_warning(terminal):
-    """S4."""
     terminal.copy(GUIDE)
     terminal.write("cloud_mock.py", Path(__file__).with_name("cloud_mock.py").read_text("utf-8"))
     terminal.run("amends generate cloud.proto")

@@ -65,8 +65,8 @@ service, call, effects = hosting, create("shop"), databases.keys
     ],
     ids=["theatre", "shipping", "hosting"],
 )
+@pytest.mark.invariant("S4")
 def test_duplicate_that_arrives_after_the_rollback_leaves_nothing(terminal, page, setup):
-    """S4."""
     terminal.copy(DOCS / page)
     if setup is THEATRE:
         terminal.run("amends generate tickets.proto")

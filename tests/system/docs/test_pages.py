@@ -150,8 +150,9 @@ def test_extras_are_documented_and_include_type_stubs():
 def test_every_invariant_is_cited_by_a_test():
     documented = re.findall(r"^\| ([SL]\d+) \|", read("internals/invariants.md"), re.MULTILINE)
     sources = "".join(file.read_text("utf-8") for file in (CHECKOUT / "tests").rglob("test_*.py"))
-    docstrings = " ".join(re.findall(r':\n +"""(.*)', sources))
-    assert set(documented) == set(re.findall(r"\b[SL]\d\d?\b", docstrings))
+    docstrings = re.findall(r':\n +"""(.*)', sources)
+    markers = re.findall(r"@pytest\.mark\.invariant\((.*)\)", sources)
+    assert set(documented) == set(re.findall(r"\b[SL]\d\d?\b", " ".join(docstrings + markers)))
 
 
 def test_architecture_transcripts_match_the_core():

@@ -41,8 +41,8 @@ def test_consistent_snapshot_has_no_findings() -> None:
     assert last_line([done, undone], ()) == "demo: sagas=2 committed=1 compensated=1 inconsistent=0"
 
 
+@pytest.mark.invariant("S2")
 def test_deduplicated_retry_is_consistent() -> None:
-    """S2."""
     claim, snapshot = committed()
     late = next(call for call in snapshot.calls if call.step == "authorize")
     given_up = replace(late, outcome="CANCELLED", end_time=instant(28))
@@ -129,8 +129,8 @@ def wrong_output(claim: Claim, snapshot: ShopSnapshot) -> tuple[Claim, ShopSnaps
         wrong_output,
     ],
 )
+@pytest.mark.invariant("S3")
 def test_contradiction_in_committed_saga_is_found(corrupt: Corruption) -> None:
-    """S3."""
     claim, snapshot = corrupt(*committed())
     findings = audit([claim], snapshot)
     assert {finding.subject for finding in findings} == {claim.saga_id}
@@ -185,14 +185,14 @@ def reservation_remains(claim: Claim, snapshot: ShopSnapshot) -> tuple[Claim, Sh
         reservation_remains,
     ],
 )
+@pytest.mark.invariant("S4", "S5")
 def test_contradiction_in_compensated_saga_is_found(corrupt: Corruption) -> None:
-    """S4, S5."""
     claim, snapshot = corrupt(*compensated())
     assert {finding.subject for finding in audit([claim], snapshot)} == {claim.saga_id}
 
 
+@pytest.mark.invariant("S1")
 def test_records_of_unknown_saga_are_found() -> None:
-    """S1."""
     claim, snapshot = committed()
     _, strange = committed("saga-9")
     both = replace(snapshot, calls=snapshot.calls + strange.calls, active=snapshot.active + strange.active)

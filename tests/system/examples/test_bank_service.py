@@ -97,8 +97,8 @@ async def test_debit_return_and_completion_are_idempotent(tmp_path: Path) -> Non
     assert balance(tmp_path, "alice") == 7_000
 
 
+@pytest.mark.invariant("S4")
 async def test_a_debit_that_comes_after_its_return_is_refused(tmp_path: Path) -> None:
-    """S4."""
     async with bank(tmp_path) as accounts:
         await accounts.ReturnDebit(ReturnDebitRequest(), metadata=as_step("debit", direction="compensation"))
         lookup = accounts.FindDebit(FindDebitRequest(), metadata=as_step("debit", direction="lookup"))
@@ -141,8 +141,8 @@ async def test_invalid_transfer_is_rejected_without_effect(
         assert all_accounts(tmp_path) == before
 
 
+@pytest.mark.invariant("S2")
 async def test_credit_is_idempotent_and_can_be_looked_up(tmp_path: Path) -> None:
-    """S2."""
     async with bank(tmp_path) as accounts:
         request = CreditRequest(account_id="alice", amount=eur(5))
         made = [await accounts.Credit(request, metadata=as_step("credit", attempt=n)) for n in (1, 2)]

@@ -67,8 +67,8 @@ def not_sent(saga: saga_pb2.Saga, step: str, direction: saga_pb2.Direction.Value
     return any(row.last_error and row.attempts[0].outcome == saga_pb2.OUTCOME_NOT_SENT for row in rows)
 
 
+@pytest.mark.invariant("S6")
 async def test_credit_is_the_pivot() -> None:
-    """S6."""
     steps = resolve(transfer.definition()).steps
     assert [(step.name, step.kind, step.participant_input) for step in steps] == [
         ("debit", StepKind.STEP_KIND_COMPENSATABLE, "from_bank"),

@@ -65,8 +65,8 @@ async def give_up(call: grpc.aio.UnaryUnaryCall[AuthorizeRequest, AuthorizeRespo
     await asyncio.wait([asyncio.ensure_future(call.code())])
 
 
+@pytest.mark.invariant("S2")
 async def test_retry_replays_first_response(tmp_path: Path) -> None:
-    """S2."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         first = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
@@ -109,8 +109,8 @@ async def test_keys_are_scoped_by_ledger(tmp_path: Path) -> None:
     assert standing(tmp_path) == [("standing", 0)] * 2
 
 
+@pytest.mark.invariant("S2")
 async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) -> None:
-    """S2."""
     hold = ReplyHold.parse("Authorize:customer_id=ada:60")
     async with paying(tmp_path, hold) as channel:
         payments = PaymentsServiceStub(channel)
@@ -139,8 +139,8 @@ async def test_a_declined_card_leaves_nothing(tmp_path: Path) -> None:
     assert call_history(tmp_path) == [("Authorize", "FAILED_PRECONDITION", False)] * 2
 
 
+@pytest.mark.invariant("S4")
 async def test_null_compensation_blocks_late_action(tmp_path: Path) -> None:
-    """S4."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         for attempt in (1, 2):
@@ -152,8 +152,8 @@ async def test_null_compensation_blocks_late_action(tmp_path: Path) -> None:
     assert card_rows(tmp_path, "SELECT count(*) FROM answer") == [(0,)]
 
 
+@pytest.mark.invariant("S4")
 async def test_void_finds_authorisation_by_action_key(tmp_path: Path) -> None:
-    """S4."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
@@ -162,8 +162,8 @@ async def test_void_finds_authorisation_by_action_key(tmp_path: Path) -> None:
     assert standing(tmp_path) == [("voided", 0)]
 
 
+@pytest.mark.invariant("S4")
 async def test_lookup_returns_response_or_sealed_not_found(tmp_path: Path) -> None:
-    """S4."""
     async with paying(tmp_path) as channel:
         payments = PaymentsServiceStub(channel)
         made = await payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S)
@@ -176,8 +176,8 @@ async def test_lookup_returns_response_or_sealed_not_found(tmp_path: Path) -> No
     assert ("amends-sealed", "1") in tuple(missing.value.trailing_metadata())
 
 
+@pytest.mark.invariant("S4")
 async def test_lookup_queries_provider_for_unfinished_effect(tmp_path: Path) -> None:
-    """S4."""
     point = "authorizations:customer_id=ada:after"
     async with paying_over_http(tmp_path, f"{point}:hold") as (payments, wire):
         await give_up(payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S), wire, point)
@@ -186,8 +186,8 @@ async def test_lookup_queries_provider_for_unfinished_effect(tmp_path: Path) -> 
     assert card_rows(tmp_path, "SELECT authorization_id FROM authorization") == [(found.authorization_id,)]
 
 
+@pytest.mark.invariant("S4")
 async def test_provider_rejects_delayed_request_after_void(tmp_path: Path) -> None:
-    """S4."""
     point = "authorizations:customer_id=ada:before"
     async with paying_over_http(tmp_path, f"{point}:hold") as (payments, wire):
         await give_up(payments.Authorize(AUTHORIZE, metadata=as_step("authorize"), timeout=CALL_TIMEOUT_S), wire, point)

@@ -147,8 +147,9 @@ async def test_a_bad_request_is_explained(
 @pytest.mark.slow
 @pytest.mark.crash
 @pytest.mark.parametrize(("moment", "made"), [("before", 0), ("after", 1)])
+@pytest.mark.invariant("S2")
 async def test_keys_survive_a_crash(tmp_path: Path, moment: str, made: int) -> None:
-    """S2."""
+    """The provider dies during an authorization. After its restart, the same idempotency key authorizes only once."""
     fault = f"authorizations:customer_id=ada:{moment}:die"
     process = provider_process(tmp_path, fault)
 

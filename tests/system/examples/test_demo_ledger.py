@@ -34,8 +34,9 @@ def test_printed_queries_run(empty_ledger: DemoLedger, sql: str) -> None:
     assert rows == []
 
 
+@pytest.mark.invariant("L1")
 def test_missing_saga_has_not_ended(empty_ledger: DemoLedger) -> None:
-    """L1."""
+    """The demo does not take a saga that the ledger lacks for one that has ended."""
     assert not empty_ledger.saga_ended("order-4")
     assert empty_ledger.intent_state("order-4", "authorize") == "not announced"
 

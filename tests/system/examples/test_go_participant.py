@@ -144,8 +144,8 @@ async def test_go_descriptors_match_python_stubs(place: Process, data: Path, pro
         assert comparable_file(files[descriptor.name]) == comparable_file(expected.file[0])
 
 
+@pytest.mark.invariant("S3")
 async def test_saga_commits(place: Process, points_db: PointsDatabase) -> None:
-    """S3."""
     ann = points_db.open_account("ann-commits")
     async with SagaClient(place.address) as client:
         end = await client.run(buy, SpendRequest(customer_id=ann, point_count=30))
@@ -153,8 +153,8 @@ async def test_saga_commits(place: Process, points_db: PointsDatabase) -> None:
     assert end.output.left_count == points_db.points(ann) == INITIAL_POINTS - 30
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_rolls_saga_back(place: Process, points_db: PointsDatabase) -> None:
-    """S4."""
     ann = points_db.open_account("ann-splurges")
     async with SagaClient(place.address) as client:
         end = await client.run(splurge, SpendRequest(customer_id=ann, point_count=30))

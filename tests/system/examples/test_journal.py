@@ -49,8 +49,8 @@ async def test_rolled_back_work_is_not_an_effect(tmp_path: Path) -> None:
     assert query(tmp_path / "orders.db", "SELECT 1 FROM customer_order") == []
 
 
+@pytest.mark.invariant("S4")
 async def test_statement_that_changes_no_row_is_not_an_effect(tmp_path: Path) -> None:
-    """S4."""
     async with serving("orders", tmp_path) as channel:
         orders = OrdersServiceStub(channel)
         made = await orders.CreateOrder(WANTED, metadata=as_step("create_order"))
@@ -60,8 +60,8 @@ async def test_statement_that_changes_no_row_is_not_an_effect(tmp_path: Path) ->
     assert [call.effect_made for call in read_calls(tmp_path, "orders")] == [True, True, False]
 
 
+@pytest.mark.invariant("S1")
 async def test_calls_without_saga_metadata_are_not_recorded(tmp_path: Path) -> None:
-    """S1."""
     async with serving("orders", tmp_path) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await OrdersServiceStub(channel).CreateOrder(WANTED)

@@ -120,8 +120,8 @@ async def test_once_per_key(served: Served) -> None:
     assert served.points_db.points(ann) == INITIAL_POINTS - 10
 
 
+@pytest.mark.invariant("S4")
 async def test_compensation_that_lacks_the_response_gets_it_and_runs_nothing(served):
-    """S4."""
     ann = served.points_db.open_account("ann-lost")
     done = await served.step("lost").spend(customer=ann)
 
@@ -140,8 +140,8 @@ async def test_compensation_that_lacks_the_response_gets_it_and_runs_nothing(ser
     assert await served.told("never-sent", "amends-lacks-response", "1").give_back() == GiveBackResponse()
 
 
+@pytest.mark.invariant("S4")
 async def test_a_compensation_undoes_once(served: Served) -> None:
-    """S4."""
     ann = served.points_db.open_account("ann-undone")
     step = served.step("undone")
     done = await step.spend(customer=ann)
@@ -154,8 +154,8 @@ async def test_a_compensation_undoes_once(served: Served) -> None:
     assert served.points_db.points(ann) == INITIAL_POINTS
 
 
+@pytest.mark.invariant("S4")
 async def test_null_compensation_blocks_late_action(served: Served) -> None:
-    """S4."""
     ann = served.points_db.open_account("ann-null")
     step = served.step("null")
     assert [await step.give_back(), await step.give_back()] == [GiveBackResponse()] * 2
@@ -294,23 +294,23 @@ async def test_only_a_response_that_the_coordinator_retries_is_not_replayed(serv
     assert len({str(answer) for answer in answers}) == runs
 
 
+@pytest.mark.invariant("S4")
 async def test_code_that_the_step_does_not_count_as_a_rejection_is_not_stored(served):
-    """S4."""
     step = served.told("late-account", "amends-rejected-codes", "FAILED_PRECONDITION")
     assert await step.spend(customer="bea") == NOT_YET
     await step.spend(customer=served.points_db.open_account("bea"))
     assert served.points_db.points("bea") == INITIAL_POINTS - 10
 
 
+@pytest.mark.invariant("S4")
 async def test_replay_blocks_an_action_that_has_not_run(served):
-    """S4."""
     ann = served.points_db.open_account("ann-replayed")
     assert await served.told("replayed", "amends-replay", "1").spend(customer=ann) == GONE
     assert await served.step("replayed").spend(customer=ann) == GONE
 
 
+@pytest.mark.invariant("S4")
 async def test_stored_skip_is_not_replayed_for_an_action_that_happened(served):
-    """S4."""
     await served.step("skipped").give_back()
     again = await served.told("skipped", "amends-if-unrecorded", "undo").give_back()
     assert again == Refused(code=grpc.StatusCode.FAILED_PRECONDITION)

@@ -37,8 +37,8 @@ def call_history(calls: tuple[ServiceCall, ...]) -> list[tuple[str, str | None, 
     return [(call.method, call.outcome, call.effect_made) for call in calls]
 
 
+@pytest.mark.invariant("S2")
 async def test_retry_replays_first_response(tmp_path: Path) -> None:
-    """S2."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         first = await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
@@ -89,8 +89,8 @@ async def test_keys_are_scoped_by_ledger(tmp_path: Path) -> None:
     assert rows(tmp_path, "inventory", "SELECT count(*) FROM reservation") == [(2,)]
 
 
+@pytest.mark.invariant("S2")
 async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) -> None:
-    """S2."""
     hold = ReplyHold.parse("Reserve:sku=kettle:60")
     async with serving("inventory", tmp_path, holds=[hold]) as channel:
         inventory = InventoryServiceStub(channel)
@@ -107,8 +107,8 @@ async def test_retry_after_late_response_has_no_second_effect(tmp_path: Path) ->
     assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "CANCELLED", True), ("Reserve", "OK", False)]
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_has_no_effect_and_is_replayed(tmp_path: Path) -> None:
-    """S4."""
     too_many = ReserveRequest(sku="kettle", quantity=11)
     again = as_step("reserve", attempt=2)
     async with serving("inventory", tmp_path) as channel:
@@ -121,8 +121,8 @@ async def test_rejection_has_no_effect_and_is_replayed(tmp_path: Path) -> None:
     assert call_history(read_calls(tmp_path, "inventory")) == [("Reserve", "FAILED_PRECONDITION", False)] * 2
 
 
+@pytest.mark.invariant("S4")
 async def test_release_frees_the_reservation_once(tmp_path: Path) -> None:
-    """S4."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         made = await inventory.Reserve(RESERVE, metadata=as_step("reserve"), timeout=CALL_TIMEOUT_S)
@@ -135,8 +135,8 @@ async def test_release_frees_the_reservation_once(tmp_path: Path) -> None:
     assert call_history(read_calls(tmp_path, "inventory"))[1:] == [("Release", "OK", True), ("Release", "OK", False)]
 
 
+@pytest.mark.invariant("S4")
 async def test_null_release_blocks_late_reservation(tmp_path: Path) -> None:
-    """S4."""
     async with serving("inventory", tmp_path) as channel:
         inventory = InventoryServiceStub(channel)
         release = as_step("reserve", direction="compensation")
@@ -181,8 +181,8 @@ async def test_stock_is_reserved_refused_and_released(tmp_path: Path) -> None:
     assert rows(tmp_path, "inventory", free) == [(10,)]
 
 
+@pytest.mark.invariant("S4")
 async def test_order_is_created_and_cancelled(tmp_path: Path) -> None:
-    """S4."""
     async with serving("orders", tmp_path) as channel:
         orders = OrdersServiceStub(channel)
         wanted = CreateOrderRequest(customer_id="ada", sku="kettle", quantity=1)
@@ -204,8 +204,8 @@ async def test_the_carrier_refuses_a_country(tmp_path: Path) -> None:
     assert rows(tmp_path, "shipping", "SELECT country FROM shipment") == [("Chile",)]
 
 
+@pytest.mark.invariant("S6")
 async def test_shipment_lookup_returns_response_or_seals(tmp_path: Path) -> None:
-    """S6."""
     found = as_step("ship", direction="lookup", kind="pivot")
     async with serving("shipping", tmp_path) as channel:
         shipping = ShippingServiceStub(channel)

@@ -99,8 +99,8 @@ async def shipped(place: Shop) -> tuple[saga_pb2.Saga, Committed[None] | Compens
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S6")
 async def test_lookup_recovers_lost_shipment_response(tmp_path: Path) -> None:
-    """S6."""
     async with shop(tmp_path) as place:
         place.network.does("ship/action", Fate.LOST)
         _, end = await shipped(place)
@@ -110,8 +110,8 @@ async def test_lookup_recovers_lost_shipment_response(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S4", "S6")
 async def test_sealed_lookup_cancels_order_and_rejects_late_shipment(tmp_path: Path) -> None:
-    """S4, S6."""
     async with shop(tmp_path) as place:
         place.network.does("ship/action", Fate.LATE)
         saga, end = await shipped(place)

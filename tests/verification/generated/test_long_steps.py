@@ -67,8 +67,8 @@ def broken_rules(scenario):
         ),
     ],
 )
+@pytest.mark.invariant("S2", "S4", "S5", "S12")
 def test_planted_bug_is_noticed(monkeypatch, module, name, wrong, saga, rule):
-    """S2, S4, S5, S12."""
     scenario = Scenario(1, (saga,))
     assert broken_rules(scenario) == set()
 

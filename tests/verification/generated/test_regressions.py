@@ -150,8 +150,9 @@ def test_compensation_gets_the_lost_response_from_a_declared_barrier(monkeypatch
     ("guard", "fault"),
     [("may_be_created_again", CallFault("late")), ("may_have_undone_earlier", CallFault("reset", "compensation"))],
 )
+@pytest.mark.invariant("S4", "L1")
 def test_rollback_of_a_named_resource_needs_its_rule(guard, fault, monkeypatch):
-    """S4, L1."""
+    """The scenario ends cleanly with the rule. Without it, the oracle finds a violation or a dead letter."""
     create = Step("a", guard="key", lookup="declared", codes="already_done", conflicts=True, faults=(fault,))
     scenario = Scenario(seed=0, sagas=(Saga("s", (create, Step("b", behavior="reject"))),))
     report = simulate(scenario)

@@ -45,8 +45,8 @@ def test_no_interleaving_breaks_a_promise(shard: int, record_property: Callable[
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S14", "L1")
 def test_sagas_that_share_locks_take_turns(record_property: Callable[[str, object], None]) -> None:
-    """S14, L1."""
     findings = explore_overlaps(CHAIN)
     assert not findings.broken, "\n\n".join(findings.broken)
     record_property("explored_states", findings.states)
@@ -61,8 +61,9 @@ def test_no_walk_breaks_a_promise() -> None:
 
 
 @pytest.mark.parametrize("part", [SLICE, SAMPLE], ids=["slice", "sample"])
+@pytest.mark.invariant("L2")
 def test_slice_covers_every_option_value(part: tuple[Scenario, ...]) -> None:
-    """L2."""
+    """A sample of the scenarios uses every value that the full list gives to an option, apart from the shape."""
     for option in Scenario.__dataclass_fields__:
         every, some = ({getattr(scenario, option) for scenario in scenarios} for scenarios in (EVERYTHING, part))
         assert option == "shape" or some == every, option

@@ -241,8 +241,8 @@ WITHOUT = (
 
 @pytest.mark.parametrize("without", WITHOUT, ids=lambda row: row.guard)
 @pytest.mark.slow
+@pytest.mark.invariant("S2", "S3", "S4", "S5", "S6", "S8", "S12", "S13", "S14", "L1")
 def test_violation_is_found_without_the_guard(without: Without, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S2, S3, S4, S5, S6, S8, S12, S13, S14, L1."""
     monkeypatch.setattr(guards, without.guard, without.wrong)
     broken = Explorer(without.scenario, max_states=60_000, wanted=without.promise).explore().broken
     promises = {trace.partition(":")[0] for trace in broken}
@@ -490,8 +490,8 @@ DELIVERY_RULES = (
 
 
 @pytest.mark.parametrize(("module", "name", "wrong", "promise"), DELIVERY_RULES, ids=[row[1] for row in DELIVERY_RULES])
+@pytest.mark.invariant("S4", "L1")
 def test_violation_is_found_without_a_rule_of_children(module, name, wrong, promise, monkeypatch) -> None:
-    """S4, L1."""
     monkeypatch.setattr(module, name, wrong)
     broken = explore_deliveries(DeliveryScenario("C", 1, is_awaited=name != "owes_notice")).broken
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
@@ -638,8 +638,8 @@ def test_violation_is_found_without_a_rule_of_functions(module, name, wrong, sce
     assert promise in {trace.partition(":")[0] for trace in broken}, "\n\n".join(broken) or "nothing was found"
 
 
+@pytest.mark.invariant("S6")
 def test_charge_after_a_cancellation_is_found(monkeypatch) -> None:
-    """S6."""
     monkeypatch.setattr(guards, "has_seen_everything", _always)
     (trace,) = explore_function(CANCELLABLE).broken
     assert trace.startswith("S6: pivot_1 began although stop-1 came first")
@@ -650,8 +650,9 @@ def _keep_the_check(saga, assumption, step, assume=draft.with_assumption):
     return structs.replace(assumed, links=structs.replace(assumed.links, check=saga.check))
 
 
+@pytest.mark.invariant("S4")
 def test_check_that_outlives_an_assumption_is_found(monkeypatch) -> None:
-    """S4."""
+    """A new assumption must clear an operator's earlier check of the saga. The explorer notices if it does not."""
     monkeypatch.setattr(draft, "with_assumption", _keep_the_check)
     broken = Explorer(FOLLOW_UP, wanted="S4").explore().broken
     assert broken[0].startswith("S4: a check outlives a new assumption")
@@ -668,6 +669,6 @@ def test_every_guard_has_a_removal_case() -> None:
     assert {row.guard for row in WITHOUT} | others == named
 
 
+@pytest.mark.invariant("S4")
 def test_exactly_three_outcomes_are_refusals() -> None:
-    """S4."""
     assert {Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT} == guards.REFUSALS

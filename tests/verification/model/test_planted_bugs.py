@@ -169,8 +169,8 @@ PLANTED = (
 
 
 @pytest.mark.parametrize(("plant", "scenario", "promise"), PLANTED, ids=[row[0].__name__ for row in PLANTED])
+@pytest.mark.invariant("S1", "S2", "S4", "S5", "S6", "S11", "S15", "L1")
 def test_planted_bug_is_found(plant: Plant, scenario: Scenario, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """S1, S2, S4, S5, S6, S11, S15, L1."""
     plant(monkeypatch)
     broken = Explorer(scenario, wanted=promise).explore().broken
     assert any(promise in trace.splitlines()[0] for trace in broken), "\n\n".join(broken) or "nothing was found"

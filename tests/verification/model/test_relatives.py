@@ -30,8 +30,8 @@ def test_no_interleaving_of_a_parent_breaks_a_promise(scenario):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", DELIVERY_SAMPLE, ids=str)
+@pytest.mark.invariant("S2", "S4", "S11", "L1")
 def test_no_interleaving_of_deliveries_breaks_a_promise(scenario):
-    """S2, S4, S11, L1."""
     findings = explore_deliveries(scenario)
     assert not findings.broken, findings.broken[0]
     assert findings.states > 100

@@ -10,8 +10,8 @@ pytestmark = pytest.mark.model
 SCENARIO = RestoredScenario("E", 1)
 
 
+@pytest.mark.invariant("S4", "S12", "L1")
 def test_no_interleaving_breaks_a_promise():
-    """S4, S12, L1."""
     findings = explore_restored(SCENARIO)
     assert not findings.broken, findings.broken[0]
     assert findings.states > 50

@@ -54,16 +54,16 @@ def test_planted_bug_in_the_queue_is_found(owner, name, wrong, violation, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S10")
 def test_forgotten_abort_of_a_function_is_found(monkeypatch):
-    """S10."""
     monkeypatch.setattr(guards, "abort_awaited_pivot", lambda _: False)
     reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
     assert any("goes on after an abort" in found for report in reports for found in report.violations)
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S6")
 def test_charge_after_a_cancellation_is_found(monkeypatch):
-    """S6."""
     monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
     reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
     assert any("charges after a cancellation" in found for report in reports for found in report.violations)
@@ -113,8 +113,8 @@ def _newest_waiter_first(store, lock_queues=MemoryStore.lock_queues):
     ],
     ids=["grant_without_check", "rollback_without_locks", "newest_first"],
 )
+@pytest.mark.invariant("S14")
 def test_planted_bug_in_the_locks_is_found(owner, name, wrong, violation, monkeypatch):
-    """S14."""
     monkeypatch.setattr(owner, name, wrong)
     assert any(re.match(violation, found) for seed in range(40) for found in simulate(seed, functions=0).violations)
 

@@ -42,8 +42,8 @@ async def claim(ledger, **options):
     return await ledger.claim(now=after(10**10), limit=10, held=frozenset(), **options)
 
 
+@pytest.mark.invariant("S7", "L1")
 async def test_sagas_move_only_after_their_owner_is_fenced(ledger, peer):
-    """S7, L1."""
     await ledger.start(new(saga("a")))
     await peer.release_orphans()
     assert await claim(peer) == []
@@ -73,8 +73,8 @@ async def test_one_of_two_nodes_survives_mutual_fencing(ledger, peer):
     assert len((await peer.cluster()).members) == 1
 
 
+@pytest.mark.invariant("S9")
 async def test_simultaneous_nodes_start_and_claim_each_saga_once(storage):
-    """S9."""
     nodes = await asyncio.gather(*(opened(storage, name) for name in "xyz"))
     for name in "abcdef":
         starts = (node.start(replace(new(saga(name), owner=None), start_token=str(id(node)))) for node in nodes)
@@ -108,8 +108,8 @@ async def test_ended_saga_of_a_stopped_node_is_claimed_when_it_becomes_due(stora
     assert [each.owner for each in await claim(ledger)] == [NODE]
 
 
+@pytest.mark.invariant("L2")
 async def test_repeated_crashes_isolate_a_saga_and_then_dead_letter_it(storage, ledger):
-    """L2."""
     for name in ("bystander", "poison"):
         await ledger.start(new(saga(name), owner=None))
     for number, queue in enumerate([None, None, None, SUSPECTED, ISOLATED, ISOLATED]):

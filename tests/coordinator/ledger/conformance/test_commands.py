@@ -235,8 +235,8 @@ async def test_nodes_are_listed_in_pages_or_without_the_fenced_ones(storage: Led
         (IntentState.WAITING, None, True, False),
     ],
 )
+@pytest.mark.invariant("S11")
 async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, state, response, aborted, accepted):
-    """S11."""
     seen = replace(saga("order-1"), intents=NO_INTENTS)
     row = parked("order-1").intents[0]
 
@@ -261,8 +261,8 @@ async def test_signal_applies_to_a_newer_version_that_still_takes_it(ledger, sta
     ("changes", "accepted"),
     [({}, True), ({"refusals": 2}, False), ({"response": b"yes"}, False), ({"state": IntentState.TIMED_OUT}, False)],
 )
+@pytest.mark.invariant("S11", "S12")
 async def test_ignored_signal_changes_only_the_count_of_an_unchanged_wait(ledger, seen_version, changes, accepted):
-    """S11, S12."""
     seen = replace(saga("order-1"), intents=NO_INTENTS)
     await ledger.start(new(seen))
     wait = replace(parked("order-1").intents[0], state=IntentState.WAITING, response=None, refusals=1)

@@ -37,8 +37,8 @@ async def pages(ledger, limit=100):
     return found
 
 
+@pytest.mark.invariant("S9")
 async def test_deleted_saga_leaves_nothing_and_its_id_runs_again(ledger):
-    """S9."""
     for number, saga_id in enumerate(("old", "young"), start=1):
         closed = replace(letter(saga_id), closed_time=after(2))
         await store(ledger, saga_id, time=98 + number, dead_letters=(closed,))
@@ -126,8 +126,8 @@ async def test_pages_pass_the_sagas_that_stay(ledger):
     assert await pages(ledger, limit=2) == [[], ["goes-4"], ["goes-5~a", "goes-5"], ["goes-6", "goes-7"], []]
 
 
+@pytest.mark.invariant("S7")
 async def test_nothing_is_deleted_after_a_restore_or_by_a_fenced_node(storage):
-    """S7."""
     ledger = await opened(storage)
     await store(ledger, "o")
     assert await pages(ledger) == [["o"]]

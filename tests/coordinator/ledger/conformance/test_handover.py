@@ -41,8 +41,8 @@ def hand_over(request, storage):
     return hand_over
 
 
+@pytest.mark.invariant("L1", "S7")
 async def test_unloaded_sagas_are_not_written_and_wake_when_due(storage, hand_over):
-    """L1, S7."""
     first = await opened(storage)
     sagas = {
         "retry": new(unloaded("retry")),

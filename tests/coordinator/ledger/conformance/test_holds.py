@@ -127,8 +127,8 @@ async def test_restore_takes_over_an_ordinary_hold_and_accepts_commands(ledger):
     assert (await claim(ledger, 9_000))["s"].saga.abort_requested
 
 
+@pytest.mark.invariant("L2")
 async def test_sagas_resume_in_slices_beside_an_unreadable_one(storage, ledger):
-    """L2."""
     for saga_id in "abcde":
         await ledger.start(new(saga(saga_id), owner=None))
     await ledger.place_hold(RESTORE, audit(1))

@@ -135,8 +135,8 @@ async def test_abort_of_locked_saga_times_out(postgres_ledger: str) -> None:
     await ledger.close()
 
 
+@pytest.mark.invariant("S9")
 async def test_start_that_meets_a_saga_just_before_its_deletion_can_be_repeated(tmp_path, monkeypatch) -> None:
-    """S9."""
     ledger = await open_file(make_file(tmp_path))
     await put(ledger, replace(saga(SAGA), state=SagaState.COMMITTED, due_time=None, ended_time=after(1)))
     await ledger.purge(ended_before=after(2), limit=1)

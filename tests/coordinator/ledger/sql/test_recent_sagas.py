@@ -50,8 +50,9 @@ async def test_commands_and_decisions_need_no_read_of_all_intents(tmp_path, deco
 @pytest.mark.parametrize(
     "change", ["version = version + 1", f"updated_time = '{instant_to_text(after(9))}'"], ids=["peer", "restore"]
 )
+@pytest.mark.invariant("S11")
 async def test_rows_that_another_process_wrote_are_read(tmp_path, change):
-    """S11."""
+    """The ledger does not serve a saga from its cache after another connection has changed the saga's row."""
     ledger = await open_file(path := make_file(tmp_path))
     try:
         await put(ledger, with_done_items(0))

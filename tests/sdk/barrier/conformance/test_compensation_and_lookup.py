@@ -19,8 +19,8 @@ FAILED_PRECONDITION = grpc.StatusCode.FAILED_PRECONDITION
 
 
 @pytest.mark.every_driver
+@pytest.mark.invariant("S4")
 async def test_a_compensation_is_given_the_actions_response(participant: BarrierParticipant) -> None:
-    """S4."""
     step = Step(saga_id="s-1")
     done = await participant.do(step)
     assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
@@ -29,8 +29,8 @@ async def test_a_compensation_is_given_the_actions_response(participant: Barrier
 
 
 @pytest.mark.every_driver
+@pytest.mark.invariant("S4")
 async def test_compensation_without_action_leaves_tombstone(participant: BarrierParticipant) -> None:
-    """S4."""
     step = Step(saga_id="s-1")
     assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
     for _ in range(2):
@@ -41,16 +41,16 @@ async def test_compensation_without_action_leaves_tombstone(participant: Barrier
     assert participant.database.rows() == {"s-1/do/action": "null", "s-1/do/compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_compensation_of_other_participants_action_runs_once(participant: BarrierParticipant) -> None:
-    """S4."""
     step = Step(saga_id="s-1", target="other")
     assert [(await participant.undo(step)).code for _ in range(2)] == [OK, OK]
     assert participant.database.effects() == ["undone elsewhere"]
     assert participant.database.rows() == {"s-1/do/compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_a_refused_action_has_nothing_to_undo(participant: BarrierParticipant) -> None:
-    """S4."""
     participant.handlers.do = refuse
     step = Step(saga_id="s-1")
     assert (await participant.do(step)).sealed
@@ -72,15 +72,15 @@ async def test_a_lookup_seals_what_it_does_not_find(participant: BarrierParticip
     assert participant.database.effects() == []
 
 
+@pytest.mark.invariant("S4")
 async def test_lookup_returns_action_response(participant: BarrierParticipant) -> None:
-    """S4."""
     step = Step(saga_id="s-1")
     done = await participant.do(step)
     assert (await participant.find(step)).response == done.response
 
 
+@pytest.mark.invariant("S6")
 async def test_a_lookup_of_a_retriable_step_never_seals(participant: BarrierParticipant) -> None:
-    """S6."""
     step = Step(saga_id="s-1", kind="retriable")
     absent = await participant.find(step)
     assert absent.code == NOT_FOUND
@@ -90,9 +90,8 @@ async def test_a_lookup_of_a_retriable_step_never_seals(participant: BarrierPart
     assert participant.database.effects() == ["s-1"]
 
 
+@pytest.mark.invariant("S4")
 async def test_abort_reason_is_replayed_to_retry_and_lookup(participant: BarrierParticipant) -> None:
-    """S4."""
-
     def body(session: object) -> pb.DoResponse:
         current_step().abort_saga("sold out meanwhile")
         return pb.DoResponse(effect_id="1")
@@ -127,9 +126,8 @@ async def test_rejection_is_final(participant: BarrierParticipant, kind: str) ->
 
 
 @pytest.mark.every_driver
+@pytest.mark.invariant("S4")
 async def test_rejection_with_unstorable_text_is_recorded(participant: BarrierParticipant) -> None:
-    """S4."""
-
     def body(session: Session) -> pb.DoResponse:
         raise Rejected("no\0 way \ud800" + "y" * 5_000, reason="NO\0WAY")
 
@@ -142,8 +140,8 @@ async def test_rejection_with_unstorable_text_is_recorded(participant: BarrierPa
 
 
 @pytest.mark.parametrize("kind", ["retriable", "read_only"])
+@pytest.mark.invariant("S4")
 async def test_retriable_and_read_only_rejections_are_not_recorded(participant: BarrierParticipant, kind: str) -> None:
-    """S4."""
     participant.handlers.do = refuse
     step = Step(saga_id="s-1", kind=kind)
     refused = await participant.do(step)
@@ -154,8 +152,8 @@ async def test_retriable_and_read_only_rejections_are_not_recorded(participant: 
     assert participant.database.effects() == ["s-1"]
 
 
+@pytest.mark.invariant("S4")
 async def test_compensation_rejection_is_not_recorded(participant: BarrierParticipant) -> None:
-    """S4."""
     step = Step(saga_id="s-1")
     done = await participant.do(step)
     undo = participant.handlers.undo

@@ -154,9 +154,8 @@ async def test_write_through_another_connection_keeps_the_outcome_unknown(failin
     assert answer.code is UNKNOWN if writes else is_try_later(answer)
 
 
+@pytest.mark.invariant("S4")
 async def test_write_of_django_in_another_thread_keeps_the_outcome_unknown(failing):
-    """S4."""
-
     def write():
         sell_ticket(DjangoSession(alias), "other")
         connections[alias].close()
@@ -172,8 +171,9 @@ async def test_write_of_django_in_another_thread_keeps_the_outcome_unknown(faili
 
 
 @pytest.mark.parametrize("method", ["POST", "GET"])
+@pytest.mark.invariant("S4")
 async def test_write_through_send_keeps_the_outcome_unknown(failing, method):
-    """S4."""
+    """A database rollback cannot undo an HTTP POST. After one, a deadlock must not be reported as "try later"."""
     if not failing.plain:
         pytest.skip("the test's body cannot await")
 

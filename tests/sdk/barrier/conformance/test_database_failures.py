@@ -104,8 +104,8 @@ async def test_unrecorded_rejection_is_unknown(participant: BarrierParticipant) 
 
 @pytest.mark.parametrize("call", ["undo", "find"])
 @pytest.mark.sqlalchemy
+@pytest.mark.invariant("S4")
 async def test_unrecorded_tombstone_is_unknown(participant: BarrierParticipant, call: str) -> None:
-    """S4."""
     calls = {"undo": participant.undo, "find": participant.find}
     with lost_commits(participant.database.engine):
         lost = await calls[call](STEP)
@@ -128,8 +128,8 @@ async def test_stale_connection_is_not_executed(participant: BarrierParticipant)
     assert participant.database.effects() == ["s-1", "s-2"]
 
 
+@pytest.mark.invariant("S2")
 async def test_disconnect_before_commit_is_unknown(participant: BarrierParticipant) -> None:
-    """S2."""
     if not participant.database.on_postgres:
         pytest.skip("SQLite has no connections that somebody could close")
 
@@ -172,9 +172,8 @@ class NotReadyError(Exception):
 
 @pytest.mark.parametrize("problem", [ConnectionRefusedError(111, "Connect call failed"), NotReadyError()], ids=repr)
 @pytest.mark.sqlalchemy
+@pytest.mark.invariant("L1")
 async def test_unwrapped_connect_error_is_not_executed(database: BarrierDatabase, problem: Exception) -> None:
-    """L1."""
-
     def connect() -> NoReturn:
         raise problem
 
@@ -230,8 +229,9 @@ async def test_missing_tables_are_explained(
 
 
 @pytest.mark.sqlalchemy
+@pytest.mark.invariant("S2")
 async def test_autocommit_is_refused(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
+    """Under autocommit, the barrier's row and the handler's work would not commit together."""
     participant.database.sessions.configure(bind=participant.database.autocommitting())
     answer = await participant.do(STEP)
     assert answer.code is UNKNOWN

@@ -60,8 +60,8 @@ async def test_a_known_key_is_answered_from_its_row(payments: PaymentsParticipan
     assert payments.states() == {"action": "done"}
 
 
+@pytest.mark.invariant("S2")
 async def test_failed_attempt_resumes_with_same_key(payments: PaymentsParticipant) -> None:
-    """S2."""
     payments.provider.after = [died()]
     async with payments.serving() as caller:
         assert (await caller.act()).code is grpc.StatusCode.UNKNOWN
@@ -74,8 +74,8 @@ async def test_failed_attempt_resumes_with_same_key(payments: PaymentsParticipan
 
 
 @pytest.mark.parametrize("kind", ["compensatable", "pivot"])
+@pytest.mark.invariant("S4")
 async def test_a_refusal_is_recorded_and_repeated_sealed(payments: PaymentsParticipant, kind: str) -> None:
-    """S4."""
     payments.provider.before = [declined()]
     async with payments.serving(kind=kind) as caller:
         ended = [await caller.act(), await caller.act(amends_attempt="2")]
@@ -86,8 +86,8 @@ async def test_a_refusal_is_recorded_and_repeated_sealed(payments: PaymentsParti
     assert payments.states() == {"action": "rejected", "compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_with_unstorable_text_is_recorded(payments: PaymentsParticipant) -> None:
-    """S4."""
     payments.provider.before = [Rejected("no customer a\0b\udc80")]
     async with payments.serving() as caller:
         ended = [await caller.act(), await caller.act(amends_attempt="2")]
@@ -107,8 +107,8 @@ async def test_rejection_after_failed_attempt_is_not_sealed(payments: PaymentsPa
     assert payments.provider.undone == set(payments.provider.made)
 
 
+@pytest.mark.invariant("S4")
 async def test_sealed_rejection_covers_earlier_attempts(payments: PaymentsParticipant) -> None:
-    """S4."""
     payments.provider.before = [died(), Rejected("card declined", sealed=True)]
     async with payments.serving() as caller:
         await caller.act()
@@ -118,16 +118,16 @@ async def test_sealed_rejection_covers_earlier_attempts(payments: PaymentsPartic
 
 
 @pytest.mark.parametrize("kind", ["retriable", "read_only"])
+@pytest.mark.invariant("S6")
 async def test_retriable_rejection_is_never_sealed(payments: PaymentsParticipant, kind: str) -> None:
-    """S6."""
     payments.provider.before = [Rejected("not today", sealed=True)]
     async with payments.serving(kind=kind) as caller:
         assert str(await caller.act()) == "FAILED_PRECONDITION"
         assert (await caller.act(amends_attempt="2")).response == MADE
 
 
+@pytest.mark.invariant("S2")
 async def test_try_later_leaves_effect_started(payments: PaymentsParticipant) -> None:
-    """S2."""
     payments.provider.before = [TryLater("busy")]
     async with payments.serving() as caller:
         ended = await caller.act()
@@ -146,8 +146,8 @@ async def test_key_reuse_is_refused(payments: PaymentsParticipant) -> None:
     assert len(payments.provider.told) == 1
 
 
+@pytest.mark.invariant("S4")
 async def test_compensation_without_action_leaves_tombstone(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with payments.serving() as caller:
         assert [(await caller.undo()).response for _ in range(2)] == [VOIDED] * 2
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
@@ -171,8 +171,8 @@ async def test_compensation_of_done_action(payments: PaymentsParticipant) -> Non
     assert payments.states() == {"action": "undone", "compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_compensation_of_started_action_queries_provider(payments: PaymentsParticipant) -> None:
-    """S4."""
     payments.provider.after = [died()]
     async with payments.serving() as caller:
         await caller.act()
@@ -204,8 +204,8 @@ async def test_a_compensation_is_repeated_until_it_is_done(payments: PaymentsPar
     ] * 3
 
 
+@pytest.mark.invariant("S4")
 async def test_compensation_of_other_participants_action_runs_once(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with payments.serving() as caller:
         assert [(await caller.undo(target="other")).response for _ in range(2)] == [VOIDED] * 2
     (told,) = payments.provider.told
@@ -213,8 +213,8 @@ async def test_compensation_of_other_participants_action_runs_once(payments: Pay
     assert payments.states() == {"compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_lookup_seals_action_that_never_started(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with payments.serving() as caller:
         assert str(await caller.look_up()) == "NOT_FOUND sealed"
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
@@ -245,8 +245,8 @@ async def test_lookup_of_started_action_queries_provider(payments: PaymentsParti
     ]
 
 
+@pytest.mark.invariant("S4")
 async def test_sealed_lookup_blocks_action(payments: PaymentsParticipant) -> None:
-    """S4."""
     never = Rejected("sealed at the provider", code=grpc.StatusCode.NOT_FOUND, sealed=True)
     payments.provider.before = [died(), never]
     async with payments.serving() as caller:
@@ -256,8 +256,8 @@ async def test_sealed_lookup_blocks_action(payments: PaymentsParticipant) -> Non
     assert payments.states() == {"action": "null"}
 
 
+@pytest.mark.invariant("S6")
 async def test_a_lookup_of_a_retriable_step_never_seals(payments: PaymentsParticipant) -> None:
-    """S6."""
     payments.provider.before = [died(), Rejected("not there", code=grpc.StatusCode.NOT_FOUND, sealed=True)]
     async with payments.serving(kind="retriable") as caller:
         assert str(await caller.look_up()) == "NOT_FOUND"
@@ -266,8 +266,8 @@ async def test_a_lookup_of_a_retriable_step_never_seals(payments: PaymentsPartic
         assert (await caller.act(amends_attempt="2")).response == MADE
 
 
+@pytest.mark.invariant("S4")
 async def test_purged_step_is_unknown(payments: PaymentsParticipant) -> None:
-    """S4."""
     await payments.purge()
     async with payments.serving() as caller:
         old = {"amends_step_time": "2020-01-01T00:00:00Z"}

@@ -56,9 +56,8 @@ async def acted(payments: PaymentsParticipant, body: Body) -> str:
             return str(await caller.act())
 
 
+@pytest.mark.invariant("S4")
 async def test_swallowed_exception_is_unknown(payments: PaymentsParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S4."""
-
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
             async with barrier.effect(sessions):
@@ -74,11 +73,10 @@ async def test_swallowed_exception_is_unknown(payments: PaymentsParticipant, cap
 @pytest.mark.parametrize(
     ("refusal", "ended"), [(Rejected("card declined"), "FAILED_PRECONDITION sealed"), (TryLater("busy"), "UNAVAILABLE")]
 )
+@pytest.mark.invariant("S4")
 async def test_swallowed_rejection_is_still_sent(
     payments: PaymentsParticipant, refusal: Rejected | TryLater, ended: str
 ) -> None:
-    """S4."""
-
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
             async with barrier.effect(sessions):
@@ -89,9 +87,8 @@ async def test_swallowed_rejection_is_still_sent(
     assert await acted(payments, body) == ended
 
 
+@pytest.mark.invariant("S2")
 async def test_handler_cannot_override_stored_reply(payments: PaymentsParticipant) -> None:
-    """S2."""
-
     async def body(sessions: Sessions) -> AuthorizeResponse:
         try:
             async with barrier.effect(sessions) as effect:
@@ -106,8 +103,9 @@ async def test_handler_cannot_override_stored_reply(payments: PaymentsParticipan
             assert (await caller.act()).response == MADE
 
 
+@pytest.mark.invariant("S2")
 async def test_second_block_is_refused(payments: PaymentsParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
+    """A handler may enter only one barrier block in a call."""
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
         async with barrier.effect(sessions):
@@ -119,8 +117,8 @@ async def test_second_block_is_refused(payments: PaymentsParticipant, caplog: py
     assert "this call has a barrier already" in caplog.text
 
 
+@pytest.mark.invariant("S2")
 async def test_swallowed_entry_failure_is_unknown(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
     payments = PaymentsParticipant(f"sqlite:///{tmp_path / 'empty.db'}", threaded=False)
 
     async def body(sessions: Sessions) -> AuthorizeResponse:
@@ -136,11 +134,10 @@ async def test_swallowed_entry_failure_is_unknown(tmp_path: Path, caplog: pytest
     assert "let the exception propagate" in caplog.text
 
 
+@pytest.mark.invariant("L2")
 async def test_sync_sessionmaker_in_async_handler_is_refused(
     payments: PaymentsParticipant, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """L2."""
-
     async def body(sessions: Sessions) -> AuthorizeResponse:
         engine = create_engine(with_driver(payments.url))
         with barrier.effect(sessionmaker(engine)):
@@ -172,11 +169,10 @@ def marks(payments: PaymentsParticipant) -> int:
 
 
 @pytest.mark.parametrize(("fails", "ended", "written"), [(False, "OK", 1), (True, "FAILED_PRECONDITION sealed", 0)])
+@pytest.mark.invariant("S2")
 async def test_before_commit_hook_commits_with_result(
     payments: PaymentsParticipant, fails: bool, ended: str, written: int
 ) -> None:
-    """S2."""
-
     async def body(sessions: Sessions) -> AuthorizeResponse:
         async with barrier.effect(sessions):
             barrier.before_commit(mark)
@@ -188,9 +184,8 @@ async def test_before_commit_hook_commits_with_result(
     assert marks(payments) == written
 
 
+@pytest.mark.invariant("S4")
 async def test_failing_before_commit_hook_leaves_effect_started(payments: PaymentsParticipant) -> None:
-    """S4."""
-
     def fail(session: Session) -> None:
         mark(session)
         raise RuntimeError("no")

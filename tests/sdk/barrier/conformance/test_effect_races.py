@@ -75,8 +75,8 @@ async def acting(payments: PaymentsParticipant) -> AsyncGenerator[GoOn]:
 
 
 @pytest.mark.every_driver
+@pytest.mark.invariant("S2")
 async def test_concurrent_duplicates_get_same_response(payments: PaymentsParticipant) -> None:
-    """S2."""
     async with acting(payments) as go_on, payments.serving() as caller:
         assert (await caller.act()).response == MADE
         payments.provider.made[caller.action_key_uuid] = "auth-2"
@@ -84,8 +84,8 @@ async def test_concurrent_duplicates_get_same_response(payments: PaymentsPartici
     assert [effect.started_before for effect in payments.provider.told] == [True, False]
 
 
+@pytest.mark.invariant("S4", "S5")
 async def test_success_after_compensation_is_not_recorded(payments: PaymentsParticipant) -> None:
-    """S4, S5."""
     async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.undo()) == "OK"
         assert str(await go_on()) == "ABORTED"
@@ -93,8 +93,8 @@ async def test_success_after_compensation_is_not_recorded(payments: PaymentsPart
     assert payments.states() == {"action": "undone", "compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_after_compensation_is_not_recorded(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.undo()) == "OK"
         payments.provider.before = [Rejected("card declined")]
@@ -102,8 +102,8 @@ async def test_rejection_after_compensation_is_not_recorded(payments: PaymentsPa
     assert payments.states() == {"action": "undone", "compensation": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_slower_duplicate_replays_recorded_rejection(payments: PaymentsParticipant) -> None:
-    """S4."""
     payments.provider.before = [Rejected("card declined", reason="CARD_DECLINED", sealed=True)]
     async with acting(payments) as go_on, payments.serving() as caller:
         assert str(await caller.act()) == "FAILED_PRECONDITION sealed"
@@ -122,8 +122,8 @@ async def test_rejection_is_not_sealed_after_another_attempt_ran(payments: Payme
     assert payments.states() == {"action": "started"}
 
 
+@pytest.mark.invariant("S4")
 async def test_recorded_success_beats_later_rejection(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with acting(payments) as go_on, payments.serving() as caller:
         assert (await caller.act()).response == MADE
         payments.provider.before = [Rejected("card declined")]
@@ -131,8 +131,8 @@ async def test_recorded_success_beats_later_rejection(payments: PaymentsParticip
     assert payments.states() == {"action": "done"}
 
 
+@pytest.mark.invariant("S4")
 async def test_result_recorded_by_lookup_wins(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with acting(payments) as go_on, payments.serving() as caller:
         payments.provider.made[caller.action_key_uuid] = "auth-1"
         assert (await caller.look_up()).response == MADE
@@ -140,8 +140,8 @@ async def test_result_recorded_by_lookup_wins(payments: PaymentsParticipant) -> 
         assert (await go_on()).response == MADE
 
 
+@pytest.mark.invariant("S4")
 async def test_success_after_sealed_lookup_is_unknown(payments: PaymentsParticipant) -> None:
-    """S4."""
     async with acting(payments) as go_on, payments.serving() as caller:
         payments.provider.before = [Rejected("sealed", code=grpc.StatusCode.NOT_FOUND, sealed=True)]
         assert str(await caller.look_up()) == "NOT_FOUND sealed"
@@ -169,8 +169,8 @@ def changed_when_read(sessions: async_sessionmaker[Any], url: str, state: str) -
 
 
 @pytest.mark.parametrize(("direction", "meanwhile"), [("action", "undone"), ("compensation", "done")])
+@pytest.mark.invariant("S4")
 async def test_row_changed_after_read_aborts_call(empty_postgres: str, direction: str, meanwhile: str) -> None:
-    """S4."""
     payments = PaymentsParticipant(empty_postgres, threaded=False)
     payments.provider.after = [RuntimeError("the process died here")]
 
@@ -188,8 +188,8 @@ async def test_row_changed_after_read_aborts_call(empty_postgres: str, direction
     assert [effect.action for effect in payments.provider.told] == [None, EffectState.DONE]
 
 
+@pytest.mark.invariant("L2")
 async def test_no_lock_is_held_inside_block(payments: PaymentsParticipant) -> None:
-    """L2."""
     engine = create_engine(with_driver(payments.url), connect_args={"timeout": 0} if "sqlite" in payments.url else {})
     async with acting(payments):
         with engine.begin() as connection:
@@ -200,8 +200,8 @@ async def test_no_lock_is_held_inside_block(payments: PaymentsParticipant) -> No
     assert written.rowcount == 1
 
 
+@pytest.mark.invariant("S2")
 async def test_cancelled_call_leaves_effect_started(payments: PaymentsParticipant) -> None:
-    """S2."""
     async with payments.sessions() as sessions:
         assert isinstance(sessions, async_sessionmaker)
         held = HeldPayments(payments, sessions)

@@ -31,24 +31,24 @@ async def is_undone_and_runs_again(participant: BarrierParticipant) -> None:
     assert participant.database.effects() == ["s-1"]
 
 
+@pytest.mark.invariant("S4")
 async def test_an_exception_rolls_back(participant: BarrierParticipant) -> None:
-    """S4."""
     participant.handlers.do = fail
     await is_undone_and_runs_again(participant)
 
 
+@pytest.mark.invariant("S4")
 async def test_a_swallowed_exception_rolls_back(
     participant: BarrierParticipant, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """S4."""
     participant.handlers.do = fail
     participant.handlers.swallowed = (BaseException,)
     await is_undone_and_runs_again(participant)
     assert "ValueError left the barrier's block" in caplog.text
 
 
+@pytest.mark.invariant("S4")
 async def test_swallowed_rejection_is_still_sent(participant: BarrierParticipant) -> None:
-    """S4."""
     participant.handlers.do = refuse
     participant.handlers.swallowed = (BaseException,)
     answer = await participant.do(STEP)
@@ -72,8 +72,8 @@ async def test_try_later_rolls_back(participant: BarrierParticipant) -> None:
     assert (await participant.do(STEP)).code is OK
 
 
+@pytest.mark.invariant("S2")
 async def test_handler_cannot_override_stored_reply(participant: BarrierParticipant) -> None:
-    """S2."""
     done = await participant.do(STEP)
     participant.handlers.swallowed = (BaseException,)
     assert (await participant.do(STEP)).response == done.response != b""
@@ -82,8 +82,8 @@ async def test_handler_cannot_override_stored_reply(participant: BarrierParticip
     assert (await participant.do(undone)).sealed
 
 
+@pytest.mark.invariant("S4")
 async def test_context_abort_with_rejection_code_is_recorded(participant: BarrierParticipant) -> None:
-    """S4."""
     participant.handlers.aborted = grpc.StatusCode.OUT_OF_RANGE
     answer = await participant.do(STEP)
     assert answer.code == grpc.StatusCode.OUT_OF_RANGE
@@ -98,25 +98,25 @@ async def test_context_abort_with_rejection_code_is_recorded(participant: Barrie
     assert participant.database.rows() == {"s-1/do/action": "rejected"}
 
 
+@pytest.mark.invariant("S4")
 async def test_context_abort_with_other_code_rolls_back(participant: BarrierParticipant) -> None:
-    """S4."""
     participant.handlers.aborted = grpc.StatusCode.INTERNAL
     assert (await participant.do(STEP)).code is grpc.StatusCode.INTERNAL
     assert participant.database.effects() == []
     assert participant.database.rows() == {}
 
 
+@pytest.mark.invariant("S2")
 async def test_second_block_is_refused(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
+    """A handler may enter only one barrier block in a call."""
     participant.handlers.blocks = 2
     await is_undone_and_runs_again(participant)
     assert "this call has a barrier already" in caplog.text
 
 
 @pytest.mark.sqlalchemy
+@pytest.mark.invariant("S2")
 async def test_handler_cannot_commit(participant: BarrierParticipant, caplog: pytest.LogCaptureFixture) -> None:
-    """S2."""
-
     def body(session: Session) -> pb.DoResponse:
         response = write_effect(session)
         session.commit()

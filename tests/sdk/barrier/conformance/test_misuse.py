@@ -72,8 +72,8 @@ async def test_lookup_in_an_action(participant: BarrierParticipant, caplog: pyte
     assert participant.database.rows() == {}
 
 
+@pytest.mark.invariant("S4")
 async def test_swallowed_lookup_failure_is_unknown(participant: BarrierParticipant) -> None:
-    """S4."""
     participant.handlers.swallowed = (BaseException,)
     assert (await participant.find(STEP, direction="action")).code is grpc.StatusCode.UNKNOWN
     assert (await participant.find(STEP)).code is grpc.StatusCode.NOT_FOUND

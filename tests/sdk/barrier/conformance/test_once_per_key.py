@@ -29,8 +29,8 @@ async def test_the_work_of_a_key_is_done_once(participant: BarrierParticipant) -
     assert participant.database.rows() == {"s-1/do/action": "done"}
 
 
+@pytest.mark.invariant("S2")
 async def test_keys_are_scoped_by_ledger(participant: BarrierParticipant) -> None:
-    """S2."""
     for ledger in ("production", "staging"):
         assert (await participant.do(Step(saga_id="s-1", ledger=ledger))).code is OK
     assert participant.database.effects() == ["s-1", "s-1"]
@@ -85,8 +85,8 @@ async def test_two_copies_at_once_run_once(participant: BarrierParticipant, proc
 
 
 @pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.invariant("S5")
 async def test_a_compensation_waits_for_the_action(participant: BarrierParticipant, processes: int) -> None:
-    """S5."""
     step = Step(saga_id="s-1")
     held = Held()
     participant.handlers.pause = held
@@ -150,8 +150,8 @@ async def test_cancelled_call_is_atomic(participant: BarrierParticipant) -> None
     assert participant.database.effects() == ["s-1"]
 
 
+@pytest.mark.invariant("S2", "L2")
 async def test_shutdown_during_lock_wait_leaks_no_lock(participant: BarrierParticipant) -> None:
-    """S2, L2."""
     step = Step(saga_id="s-1")
     held = Held()
     participant.handlers.pause = held

@@ -28,8 +28,8 @@ def step_of_age(age: timedelta, saga_id: str = "s-old", *, kind: str = "compensa
 
 
 @pytest.mark.every_driver
+@pytest.mark.invariant("S4")
 async def test_purged_step_is_unknown(participant: BarrierParticipant) -> None:
-    """S4."""
     old = step_of_age(3 * DAY)
     young = step_of_age(DAY, "s-young")
     for step in (old, young):
@@ -80,8 +80,9 @@ async def test_a_purge_between_the_two_claims_of_a_compensation(participant: Bar
     assert participant.database.rows() == {}
 
 
+@pytest.mark.invariant("S2")
 async def test_steps_after_the_horizon_are_unaffected(participant: BarrierParticipant) -> None:
-    """S2."""
+    """A step that is newer than the purged rows can still be looked up, run and compensated."""
     await participant.database.purge(older_than=3 * DAY)
     step = step_of_age(2 * DAY)
     assert (await participant.find(step_of_age(2 * DAY, "s-2"))).sealed
@@ -95,8 +96,8 @@ async def test_the_horizon_never_moves_back(participant: BarrierParticipant) -> 
     assert (await participant.do(step_of_age(3 * DAY))).code is ABORTED
 
 
+@pytest.mark.invariant("L2")
 async def test_batched_purge_does_not_block_calls(participant: BarrierParticipant) -> None:
-    """L2."""
     fill(participant.database, count=250)
     step = step_of_age(timedelta(0), "s-new")
     purging = asyncio.create_task(participant.database.purge(older_than=DAY, batch_size=10))

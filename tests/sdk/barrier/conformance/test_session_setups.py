@@ -166,8 +166,8 @@ async def test_row_never_claims_work_whose_commit_failed(database, other, key, w
     assert caplog.text.count(OTHER_CONNECTION) == 1
 
 
+@pytest.mark.invariant("S3")
 async def test_effect_is_not_done_if_the_commit_of_its_hook_failed(database, other):
-    """S3."""
     sessions = sessions_like(database, bind=database.bound, binds={Ticket: other.bound})
     async with declared_step(database, lambda session: session.add(Ticket(seat=404)), sessions, effect=True) as call:
         assert {(await call(step=step_of(number))).code for number in range(8)} == {UNKNOWN}
@@ -342,8 +342,8 @@ async def test_test_suite_may_run_steps_in_an_outer_transaction(database, mode, 
     assert caplog.text.count("before it is durable") == 1
 
 
+@pytest.mark.invariant("S2")
 async def test_session_of_a_running_call_is_refused_and_left_alone(database, caplog, monkeypatch):
-    """S2."""
     shared = database.sessions()
     monkeypatch.setattr(type(database.sessions), "__call__", lambda _: shared)
 

@@ -62,8 +62,8 @@ async def test_output_formats_and_time_zone(empty_postgres, case):
 
 
 @BOTH_KINDS
+@pytest.mark.invariant("S2")
 async def test_transaction_pooling_leaves_no_session_state(postgres, empty_postgres, sync):
-    """S2."""
     with pgbouncer(postgres, empty_postgres.replace("+psycopg", ""), pool_size=1) as pooled:
         url = pooled.replace("postgresql:", "postgresql+psycopg:")
         async with database_at(url, plain=sync, connect_args={"prepare_threshold": None}) as database:
@@ -96,8 +96,8 @@ async def test_read_only_database_is_not_executed(empty_postgres, case):
 
 
 @DRIVERS
+@pytest.mark.invariant("S2")
 async def test_duplicate_under_serializable_isolation_runs_once(empty_postgres, case):
-    """S2."""
     async with (
         open_case(empty_postgres, case, isolation_level="SERIALIZABLE") as database,
         running_participant(database) as participant,

@@ -219,9 +219,8 @@ async def test_validators_and_factories_run_once_for_each_saga(shop, order, grpc
 
 @orders
 @on_virtual_time
+@pytest.mark.invariant("S2")
 async def test_retries_and_the_compensation_get_the_value_that_was_built(shop, order):
-    """S2."""
-
     def next_day():
         books.day += 1
         if books.day < 3:
@@ -272,8 +271,8 @@ async def test_invalid_input_starts_nothing_and_its_id_stays_free(shop, order):
 
 @orders
 @on_virtual_time
+@pytest.mark.invariant("S9")
 async def test_repeated_start_is_recognised_by_what_was_sent(shop, order):
-    """S9."""
     async with shop.running(shop.paying(order)) as rehearsal:
         both = await asyncio.gather(*(shop.start("s", {"amount": 5000}) for _ in range(2)))
         assert sorted(each.started for each in both) == [False, True]

@@ -149,8 +149,8 @@ class Ticket:
         self.email = self.email.lower()
 
 
+@pytest.mark.invariant("S9")
 def test_repeated_start_and_signal_are_recognised_by_what_was_sent():
-    """S9."""
     recorder = RecordingService()
     saga = Saga("repeated", input=Ticket)
     send = recorder.step("send", Text)

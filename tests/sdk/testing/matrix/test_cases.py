@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from datetime import timedelta
 
+import pytest
+
 from amends import Saga
 from amends.testing._matrix.cases import COMMITTED, COMPENSATED, AnySaga, FaultCase, cases_of
 from bank.saga import transfer
@@ -37,16 +39,16 @@ def test_every_call_that_the_saga_can_make_has_cases() -> None:
     }
 
 
+@pytest.mark.invariant("S12")
 def test_transient_faults_must_commit() -> None:
-    """S12."""
     cases = by_name(order)
     for fault in ("reply-lost", "garbage-reply", "killed-after-intent", "participant-dies-before-commit"):
         for step in order.steps:
             assert cases[f"order/{step.name}/action/{fault}"].ends == {COMMITTED}, (step.name, fault)
 
 
+@pytest.mark.invariant("S6")
 def test_rejection_rolls_back_only_before_the_point_of_no_return() -> None:
-    """S6."""
     cases = by_name(order)
     assert cases["order/reserve/action/rejected"].ends == {COMPENSATED}
     assert cases["order/ship/action/rejected"].ends == {COMPENSATED}

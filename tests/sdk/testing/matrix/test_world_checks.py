@@ -40,8 +40,8 @@ def test_operator_intervention_can_be_forbidden() -> None:
     assert result.end == "COMMITTED, after an operator's retry"
 
 
+@pytest.mark.invariant("S12")
 def test_unexpected_final_state_is_reported() -> None:
-    """S12."""
     case = TRANSFER.case("transfer/debit/action/rejected")
     wrong = replace(case, ends=frozenset({"COMMITTED"}))
     assert TRANSFER.run(wrong).findings == ("this fault must lead to COMMITTED, and the saga is COMPENSATED",)

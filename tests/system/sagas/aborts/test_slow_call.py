@@ -89,8 +89,9 @@ def withdraw(saga, account, *, kills=False):
     [enrol, declared(compensation=False), declared(compensation=False, best_effort=True), declared()],
     ids=["function", "declared", "best-effort", "compensatable"],
 )
+@pytest.mark.invariant("S5")
 def test_compensations_follow_the_slow_call(saga):
-    """S5."""
+    """An abort lets the call in flight finish before the first compensation starts."""
     ended, took_s = withdraw(saga, Account(delay_s=9))
 
     assert effects[:3] == ["put", "put", "delete"]

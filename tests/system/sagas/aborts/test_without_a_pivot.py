@@ -28,8 +28,8 @@ def definition() -> Timeline:
     return saga
 
 
+@pytest.mark.invariant("S6", "S10")
 async def test_abort_before_retriable_step_is_accepted(new_system: NewSystem) -> None:
-    """S6, S10."""
     works = asyncio.Event()
     async with new_system() as system:
         system.participant.does("a/action", Reply(until=works))
@@ -47,8 +47,8 @@ async def test_abort_before_retriable_step_is_accepted(new_system: NewSystem) ->
         assert system.participant.effects("a") == 0
 
 
+@pytest.mark.invariant("S6", "S10")
 async def test_abort_after_retriable_intent_is_refused(new_system: NewSystem) -> None:
-    """S6, S10."""
     works = asyncio.Event()
     async with new_system() as system:
         system.participant.does("r/action", Reply(until=works))

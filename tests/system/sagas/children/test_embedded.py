@@ -72,8 +72,8 @@ def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, i
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S9")
 def test_deleted_family_runs_again_with_new_children(tmp_path):
-    """S9."""
     settings = {"retention_s": 2, "delete_after_s": 2.5, "sweep_interval_s": 0.1}
     starts = []
 

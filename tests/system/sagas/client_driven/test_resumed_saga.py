@@ -180,8 +180,8 @@ class Jobs:
 
 
 @with_store
+@pytest.mark.invariant("S4")
 async def test_rejection_of_a_repeated_effect_does_not_erase_the_first_attempt(client, store):
-    """S4."""
     jobs = Jobs(store, by_key=True)
     fallbacks = []
     await jobs.die_after_posting(client)
@@ -210,8 +210,8 @@ async def test_repeated_effect_with_a_key_commits_and_has_its_whole_timeout(clie
 
 
 @with_store
+@pytest.mark.invariant("S2")
 async def test_effect_without_a_key_is_not_repeated(client, store):
-    """S2."""
     jobs = Jobs(store, by_key=False)
     await jobs.die_after_posting(client)
     with pytest.raises(amends.SagaCompensationFailed, match=r"without by_key.*wrap ACTION \(OUTCOME_UNKNOWN\)"):
@@ -254,8 +254,8 @@ async def test_tasks_with_one_effect_name_perform_it_once(client, store):
 
 @pytest.mark.parametrize("refused", [False, True])
 @with_store
+@pytest.mark.invariant("S3")
 async def test_block_that_contradicts_its_recorded_outcome_rolls_back(client, store, refused):
-    """S3."""
     jobs = Jobs(store, by_key=False)
 
     async def body(saga):
@@ -301,15 +301,15 @@ async def test_announcement_whose_response_is_lost_in_a_rollback_is_withdrawn(cl
 
 
 @with_store
+@pytest.mark.invariant("S12")
 async def test_retried_announcement_is_no_second_attempt(client, store):
-    """S12."""
     with delayed(pb.AnnounceStepRequest, lost=lambda: asyncio.sleep(0)):
         assert await Jobs(store, by_key=False).run(client) == Committed("s", None)
 
 
 @with_store
+@pytest.mark.invariant("S4")
 async def test_refused_announcement_does_not_withdraw_an_earlier_attempt(client, store):
-    """S4."""
     jobs = Jobs(store, by_key=False)
     await jobs.die_after_posting(client)
     await client.abort("s")

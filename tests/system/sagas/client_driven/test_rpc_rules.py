@@ -46,8 +46,8 @@ async def reason(request):
 
 
 @with_open_saga
+@pytest.mark.invariant("S3")
 async def test_client_continues_after_a_rejection(rehearsal, steps, client):
-    """S3."""
     rejection = (await client.execute("rejected")).rejection
     assert rejection.reason == "NO_STOCK"
     assert rejection.status_code == "FAILED_PRECONDITION"
@@ -129,8 +129,8 @@ async def test_commit_is_refused_while_steps_are_open(rehearsal, steps, client):
 
 
 @with_open_saga
+@pytest.mark.invariant("S6")
 async def test_commit_steps_run_without_the_client_across_a_crash(rehearsal, steps, client):
-    """S6."""
     await client.execute("sorry", on_compensated=True)
     tracking = Binding(target="name", step_response=StepField(step="ship", path="effect_id"))
     last = commit_step("ship", "PIVOT"), commit_step("notify", "RETRIABLE", [tracking])
@@ -187,8 +187,8 @@ async def test_only_silence_counts_as_idle(rehearsal, steps, client):
 
 
 @with_open_saga
+@pytest.mark.invariant("S12")
 async def test_restart_keeps_the_saga_and_its_effect_open(rehearsal, steps, client):
-    """S12."""
     await client.announce("hotel", effect_timeout=timedelta(seconds=1000))
     rehearsal.kill(restart_after=timedelta(seconds=300))
     await asyncio.sleep(355)
@@ -208,8 +208,8 @@ async def test_effect_that_expires_during_a_restart_can_still_be_reported(rehear
 
 
 @with_open_saga
+@pytest.mark.invariant("L1")
 async def test_unreported_effect_is_given_up_soon_after_a_restart(rehearsal, steps, client):
-    """L1."""
     await client.announce("hotel", effect_timeout=timedelta(seconds=2))
     rehearsal.kill(restart_after=timedelta(seconds=20))
     await asyncio.sleep(35)
@@ -217,8 +217,8 @@ async def test_unreported_effect_is_given_up_soon_after_a_restart(rehearsal, ste
 
 
 @with_open_saga
+@pytest.mark.invariant("S12")
 async def test_effect_that_expires_during_a_ledger_outage_can_still_be_reported(rehearsal, steps, client, monkeypatch):
-    """S12."""
     await client.announce("hotel", effect_timeout=timedelta(seconds=2))
     with monkeypatch.context() as patch:
         patch.setattr(MemoryAccess, "_opened", unavailable)
@@ -230,8 +230,8 @@ async def test_effect_that_expires_during_a_ledger_outage_can_still_be_reported(
 
 
 @with_open_saga
+@pytest.mark.invariant("S12")
 async def test_ledger_outage_restarts_the_idle_timeout(rehearsal, steps, client, monkeypatch):
-    """S12."""
     await asyncio.sleep(20)
     with monkeypatch.context() as patch:
         patch.setattr(MemoryAccess, "_opened", unavailable)
@@ -243,8 +243,8 @@ async def test_ledger_outage_restarts_the_idle_timeout(rehearsal, steps, client,
 
 
 @with_open_saga
+@pytest.mark.invariant("S5")
 async def test_rollback_waits_for_the_report(rehearsal, steps, client):
-    """S5."""
     await client.execute("a")
     await client.announce("hotel")
     await client.abort()
@@ -279,8 +279,8 @@ async def test_operator_supplies_the_undo_request_of_a_parked_effect(rehearsal, 
 
 
 @with_open_saga
+@pytest.mark.invariant("S8")
 async def test_late_report_opens_one_dead_letter(rehearsal, steps, client):
-    """S8."""
     await client.announce("hotel", by_key=True)
     assert (await client.finished()).unproven
 
@@ -368,8 +368,8 @@ async def test_invalid_requests_name_their_field_and_change_nothing(rehearsal, s
 
 
 @with_open_saga
+@pytest.mark.invariant("S9")
 async def test_declared_and_client_driven_sagas_do_not_mix(rehearsal, steps, client):
-    """S9."""
     await rehearsal.run(declared("a"), ScenarioInput(), saga_id="declared")
     assert await reason(client.open(name="other")) == "SAGA_ID_IN_USE"
     client.saga_id = "declared"

@@ -40,8 +40,8 @@ async def serving(steps, node):
         yield
 
 
+@pytest.mark.invariant("S11")
 async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
-    """S11."""
     async with in_process_coordinator(tmp_path, **ledger) as node, serving(steps, node):
         client = await RawClient(node.channel).open(name="trip")
         await client.execute("sorry", on_compensated=True)
@@ -78,8 +78,8 @@ async def test_saga_is_resumed_after_a_restart(tmp_path, ledger, steps):
         assert saga.succeeded_step_count == 3
 
 
+@pytest.mark.invariant("S2", "S12")
 async def test_restart_keeps_a_retry_apart_from_a_second_attempt(tmp_path, ledger, steps):
-    """S2, S12."""
     async with in_process_coordinator(tmp_path, **ledger) as node, serving(steps, node):
         await RawClient(node.channel).open()
         client = await RawClient(node.channel).open(resume=True, request_id="second")

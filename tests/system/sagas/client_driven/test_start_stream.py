@@ -186,9 +186,8 @@ def test_broken_stream_repeats_no_step(traffic, steps, side):
     assert sorted(steps.log) == ["do a", "do b"]
 
 
+@pytest.mark.invariant("L2")
 def test_frozen_stream_delays_an_effect_briefly_and_leaves_it_its_time(steps, monkeypatch):
-    """L2."""
-
     async def main(client, _):
         now = asyncio.get_running_loop().time
         async with client.open() as saga:
@@ -313,9 +312,8 @@ async def test_sync_client_streams_its_steps(traffic, steps, tmp_path):
     assert traffic.transfers == 1
 
 
+@pytest.mark.invariant("S11")
 async def test_stopping_node_hands_a_waiting_request_to_its_successor(traffic, steps, tmp_path):
-    """S11."""
-
     async def drive(client):
         async with client.open() as saga:
             await do(saga, "a", 1)

@@ -54,8 +54,8 @@ def gaps_s(system: ProxiedSystem, step: str) -> list[float]:
 
 @pytest.mark.slow
 @POLICIES
+@pytest.mark.invariant("L1", "S5")
 async def test_compensation_is_retried_with_backoff(tmp_path: Path, policy: CompensationFailurePolicy) -> None:
-    """L1, S5."""
     async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
         system.participant.does("c/action", REFUSE)
         system.participant.does("b/compensation", *(FAIL for _ in LOWER_BOUNDS_S), OK)
@@ -92,8 +92,8 @@ async def test_continue_compensates_past_dead_letter(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S4", "S5")
 async def test_halt_waits_for_dead_letter(tmp_path: Path) -> None:
-    """S4, S5."""
     async with proxied_system(sqlite_ledger(tmp_path), tmp_path) as system:
         system.participant.does("c/action", REFUSE)
         system.participant.does("b/compensation", FAIL)

@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2))])
+@pytest.mark.invariant("S5")
 async def test_compensations_run_sequentially_in_reverse(tmp_path: Path, seed: int) -> None:
-    """S5."""
     dice = random.Random(seed)
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         slow = {f"undo_s{number}": [f"delay:{dice.randint(0, 500)}"] for number in range(1, 5)}

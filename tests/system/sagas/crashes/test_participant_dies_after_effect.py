@@ -39,8 +39,8 @@ async def _is_listed(sagas: SagaServiceStub, request: ListSagasRequest) -> bool:
     return any(saga.saga_id == "f01" for saga in (await sagas.ListSagas(request)).sagas)
 
 
+@pytest.mark.invariant("S2", "S3")
 async def test_retry_uses_same_key_and_commits(tmp_path: Path) -> None:
-    """S2, S3."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["die", "ok"])
         handle = await client.start(patient_steps("a", "b", "c"), ScenarioInput(), saga_id="f01")
@@ -52,8 +52,8 @@ async def test_retry_uses_same_key_and_commits(tmp_path: Path) -> None:
         assert len([entry for entry in system.journal.effects() if entry.step == "b"]) == 1
 
 
+@pytest.mark.invariant("S4")
 async def test_unknown_action_is_compensated_by_key(tmp_path: Path) -> None:
-    """S4."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["die", "unavailable"])
         saga = patient_steps("a", "b", retry=SHORT, by_key=True)

@@ -20,9 +20,8 @@ pytestmark = [pytest.mark.scenario, pytest.mark.crash, pytest.mark.slow]
 COUNT = 20
 
 
+@pytest.mark.invariant("L1")
 async def test_sagas_recover_without_traffic(tmp_path: Path) -> None:
-    """L1."""
-
     def ended() -> int:
         with closing(sqlite3.connect(f"file:{tmp_path / 'ledger.db'}?mode=ro", uri=True)) as connection:
             rows = connection.execute("SELECT count(*) FROM saga WHERE state IN ('COMMITTED', 'COMPENSATED')")

@@ -44,10 +44,10 @@ def pulled_out(saga: Timeline, step: str, *, past_the_pivot: bool) -> saga_defin
 @pytest.mark.parametrize("step", ["b", "q"])
 @pytest.mark.parametrize("past_the_pivot", [False, True])
 @on_module_loop
+@pytest.mark.invariant("S6")
 async def test_registration_refuses_step_parallel_to_pivot(
     new_system: NewSystem, step: str, *, past_the_pivot: bool
 ) -> None:
-    """S6."""
     async with new_system() as system:
         assert system.coordinator is not None
         request = RegisterSagaDefinitionRequest(
@@ -61,8 +61,8 @@ async def test_registration_refuses_step_parallel_to_pivot(
         await system.coordinator.sagas.RegisterSagaDefinition(request)
 
 
+@pytest.mark.invariant("S6")
 def test_builder_refuses_step_parallel_to_pivot() -> None:
-    """S6."""
     saga = timeline("v15-builder")
     first = undoable(saga, "a", GUARDED)
     undoable(saga, "b", GUARDED, after=[first])
@@ -72,8 +72,8 @@ def test_builder_refuses_step_parallel_to_pivot() -> None:
 
 @pytest.mark.slow
 @on_module_loop
+@pytest.mark.invariant("S6")
 async def test_the_pivot_waits_for_every_branch(new_system: NewSystem) -> None:
-    """S6."""
     async with new_system() as system:
         system.participant.does("b/action", REFUSE)
         await system.start(definition())

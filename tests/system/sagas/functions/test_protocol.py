@@ -120,8 +120,8 @@ async def started(borrow, definition, **replies):
         yield operator, await Runs(operator, steps, operator.saga_id).launched()
 
 
+@pytest.mark.invariant("S3", "S6")
 async def test_a_function_goes_on_after_a_rejected_pivot_and_a_sleep(on_each_database):
-    """S3, S6."""
     async with started(on_each_database, function(), pay_0=[Reply(code=DECLINED)]) as (operator, run):
         await run.step("seat")
         assert (await run.step("pay_0", "PIVOT")).rejection.status_code == "FAILED_PRECONDITION"
@@ -185,8 +185,8 @@ async def test_a_sleeping_function_is_listed_as_asleep(on_sqlite):
 
 
 @pytest.mark.parametrize("code", [DECLINED, grpc.StatusCode.OK])
+@pytest.mark.invariant("S10")
 async def test_an_abort_waits_for_the_pivot_even_if_its_caller_has_gone(on_each_database, code):
-    """S10."""
     answer = asyncio.Event()
     async with started(on_each_database, function(), pay=[Reply(code=code, until=answer)]) as (operator, run):
         await run.step("seat")
@@ -207,8 +207,8 @@ async def test_an_abort_waits_for_the_pivot_even_if_its_caller_has_gone(on_each_
             assert not (await operator.wait_for_state("COMMITTED")).abort_requested
 
 
+@pytest.mark.invariant("S10")
 async def test_a_parents_abort_waits_for_its_childs_pivot(on_sqlite):
-    """S10."""
     answer = asyncio.Event()
     undo = {"method": f"{SERVICE}/Undo", "request": {"bindings": [{"target": "name", "default_value": {}}]}}
     async with started(on_sqlite, function(), pay=[Reply(code=DECLINED, until=answer)]) as (operator, run):
@@ -260,8 +260,8 @@ async def test_endless_recursion_is_refused(on_sqlite):
             await run.end(output=(await run.next_history())["c"].response)
 
 
+@pytest.mark.invariant("S14")
 async def test_a_descendant_of_a_holder_cannot_take_locks(on_sqlite):
-    """S14."""
     async with started(on_sqlite, function(locks=[{"name": "outer"}])) as (_, run):
         child = await run.child(function())
         assert (await refused(child.child(function(locks=[{"name": "inner"}])))).reason == "CHILD_REFUSED"

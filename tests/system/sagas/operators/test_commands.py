@@ -56,8 +56,8 @@ async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:
 
 
 @pytest.mark.timeline
+@pytest.mark.invariant("S3")
 async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow) -> None:
-    """S3."""
     async with begun(on_each_database(), saga_of("PR"), {"b": [NO]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
@@ -141,8 +141,8 @@ async def test_second_operator_finds_dead_letter_closed(on_each_database: Borrow
 
 
 @pytest.mark.timeline
+@pytest.mark.invariant("S5")
 async def test_retries_after_terminate_keep_compensation_order(on_each_database: Borrow) -> None:
-    """S5."""
     plan = {"c": [Reply(delay_s=30)]}
     async with begun(on_each_database(), saga_of("CCC"), plan) as (operator, steps):
         await operator.once(lambda saga: len(saga.intents) == 3)
@@ -167,8 +167,8 @@ async def test_retries_after_terminate_keep_compensation_order(on_each_database:
         ]
 
 
+@pytest.mark.invariant("S6")
 async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> None:
-    """S6."""
     async with begun(on_sqlite(), saga_of("CP"), {"b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.abort())
@@ -222,10 +222,10 @@ async def test_run_now_skips_backoff(on_sqlite: Borrow) -> None:
         pytest.param(LOST, "DID_NOT_HAPPEN", "", "COMPENSATED", id="the participant is away"),
     ],
 )
+@pytest.mark.invariant("S4")
 async def test_lookup_overrides_operator_resolution(
     on_sqlite: Borrow, lookup: Reply, found: str, reason: str, end: str
 ) -> None:
-    """S4."""
     plan = {"b": [LOST], "find_b": [LOST]}
     async with begun(on_sqlite(), saga_of("CF", sealing=True), plan) as (operator, steps):
         letter = await operator.open_letter("b")

@@ -52,8 +52,8 @@ def check(sagas: list[saga_pb2.Saga]) -> None:
 
 
 @pytest.mark.crash
+@pytest.mark.invariant("S11")
 async def test_watch_delivers_each_change_once_across_a_kill(tmp_path: Path) -> None:
-    """S11."""
     async with (
         saga_processes(tmp_path) as system,
         SagaClient(system.coordinator.address, unavailable_timeout=PATIENCE) as client,

@@ -187,8 +187,8 @@ async def test_compensation_reaches_moved_participant(tmp_path: Path) -> None:
     assert after.seen[0].metadata["idempotency-key"] == before.calls("a/compensation")[0].metadata["idempotency-key"]
 
 
+@pytest.mark.invariant("L1")
 async def test_compensation_waits_until_participant_serves_method_again(tmp_path: Path) -> None:
-    """L1."""
     saga = patient_steps("a", "b")
     plan = {"b": [NO], "undo_a": [LOST]}
 

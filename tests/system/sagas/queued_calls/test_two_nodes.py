@@ -112,8 +112,8 @@ async def until_listed(node, text, *arguments):
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.invariant("L2")
 async def test_compensation_behind_a_hung_handler_stops_blocking_after_its_budget(postgres_ledger, tmp_path, limit):
-    """L2."""
     shop = Shop(limit, budget=timedelta(seconds=1))
     async with shop.blocked(tmp_path, postgres_ledger) as (_, second):
         await second.client.abort("order")
@@ -123,8 +123,8 @@ async def test_compensation_behind_a_hung_handler_stops_blocking_after_its_budge
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.invariant("L2")
 async def test_compensation_goes_before_the_backlog_of_another_node(postgres_ledger, tmp_path, limit):
-    """L2."""
     shop = Shop(limit, budget=HOUR)
     async with shop.blocked(tmp_path, postgres_ledger) as (first, second):
         await second.client.abort("order")

@@ -328,8 +328,8 @@ async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("L2")
 async def test_large_registration_does_not_block_other_requests(tmp_path: Path) -> None:
-    """L2."""
     files = scenario_files()
     for number in range(10_000):
         files.file[0].message_type.add(name=f"Type{number}").field.add(name="text", number=1, type=9, label=1)

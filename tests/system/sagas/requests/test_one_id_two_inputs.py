@@ -19,8 +19,8 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
 
+@pytest.mark.invariant("S9")
 async def test_conflicting_start_is_refused(tmp_path: Path) -> None:
-    """S9."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         saga = patient_steps("a", "b")
         first = await (await client.start(saga, ScenarioInput(amount=10), saga_id="f06")).wait()
@@ -34,8 +34,8 @@ async def test_conflicting_start_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.sampled(1)
+@pytest.mark.invariant("S9")
 async def test_concurrent_conflicting_starts_create_one_saga(ledger_url: str, tmp_path: Path) -> None:
-    """S9."""
     async with (
         saga_processes(tmp_path, AMENDS_LEDGER_URL=ledger_url) as system,
         SagaClient(system.coordinator.address) as client,

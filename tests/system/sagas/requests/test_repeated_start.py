@@ -45,8 +45,8 @@ def changed(*names: str) -> ScenarioSaga:
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S8", "S9")
 async def test_repeated_start_returns_ended_saga_without_calls(tmp_path: Path) -> None:
-    """S8, S9."""
     async with saga_processes(tmp_path) as system:
         system.script(no=["reject"])
         async with SagaClient(system.coordinator.address) as client:

@@ -102,8 +102,8 @@ async def test_pivot_is_not_retried_with_expired_key(timeline_ledger: str, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S6")
 async def test_retry_with_expired_key_uses_lookup(timeline_ledger: str, tmp_path: Path) -> None:
-    """S6."""
     async with proxied_system(timeline_ledger, tmp_path) as system:
         system.network.does("p/action", Fate.LOST)
         system.network.does("p/lookup", Fate.DROPPED)

@@ -122,8 +122,8 @@ async def test_timed_out_action_parks_if_compensation_needs_its_response(tmp_pat
     assert [seen.side for seen in steps.seen if seen.side.endswith("compensation")] == ["a/compensation"]
 
 
+@pytest.mark.invariant("S4")
 async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> None:
-    """S4."""
     lost = Reply(code=Code.UNAVAILABLE)
     no = Reply(code=Code.FAILED_PRECONDITION, text="no")
     sealed = Reply(code=Code.FAILED_PRECONDITION, text="no", trailers=(("amends-sealed", "1"),))

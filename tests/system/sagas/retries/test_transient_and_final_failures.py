@@ -29,8 +29,9 @@ async def test_transient_failures_are_retried_with_one_key(tmp_path: Path, behav
         assert "secret" not in str(saga)
 
 
+@pytest.mark.invariant("S4")
 async def test_rejection_is_final(tmp_path: Path) -> None:
-    """S4."""
+    """A rejected step is neither retried nor compensated, and the step before it is compensated."""
     async with saga_processes(tmp_path) as system, SagaClient(system.coordinator.address) as client:
         system.script(b=["reject"])
         handle = await client.start(patient_steps("a", "b"), ScenarioInput(), saga_id="f13")

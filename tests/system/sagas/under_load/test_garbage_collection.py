@@ -32,8 +32,9 @@ def definition(end: str) -> Timeline:
     return saga
 
 
+@pytest.mark.invariant("L1", "L2")
 async def test_every_saga_ends(tmp_path: Path) -> None:
-    """L1, L2."""
+    """Constant garbage collection loses no task that a saga needs."""
     over = asyncio.Event()
 
     async def collect() -> None:

@@ -70,8 +70,8 @@ def undone(seen: list[str]) -> list[str]:
 
 @pytest.mark.parametrize("pivot", [False, True])
 @pytest.mark.parametrize("lookup", [[FOUND], [LOST, FOUND], [Reply(body=b"\xff garbage"), FOUND]])
+@pytest.mark.invariant("S3")
 async def test_ok_lookup_supplies_the_action_response(on_sqlite: Borrow, *, pivot: bool, lookup: list[Reply]) -> None:
-    """S3."""
     async with raw_steps({"b": [LOST], "find_b": lookup}) as steps, on_sqlite() as operator:
         handle = await start(operator, steps, saga_of(pivot=pivot))
         end = await handle.wait(BOUND)
@@ -85,8 +85,8 @@ async def test_ok_lookup_supplies_the_action_response(on_sqlite: Borrow, *, pivo
 
 
 @pytest.mark.parametrize("pivot", [False, True])
+@pytest.mark.invariant("S4", "S6")
 async def test_sealed_not_found_rejects_the_step(on_sqlite: Borrow, *, pivot: bool) -> None:
-    """S4, S6."""
     async with raw_steps({"b": [LOST], "find_b": [SEALED]}) as steps, on_sqlite() as operator:
         handle = await start(operator, steps, saga_of(pivot=pivot))
         assert isinstance(await handle.wait(BOUND), Compensated)
@@ -107,8 +107,8 @@ async def test_unsealed_not_found_is_compensated_by_key(on_sqlite: Borrow) -> No
 
 
 @pytest.mark.parametrize("lookup", [MISSING, LOST, Reply(body=b"\xff"), Reply(code=grpc.StatusCode.UNIMPLEMENTED)])
+@pytest.mark.invariant("S4")
 async def test_unknown_action_parks_if_compensation_needs_its_response(on_sqlite: Borrow, lookup: Reply) -> None:
-    """S4."""
     async with raw_steps({"b": [LOST], "find_b": [lookup]}) as steps, on_sqlite() as operator:
         handle = await start(operator, steps, saga_of())
         end = await handle.wait(BOUND)
