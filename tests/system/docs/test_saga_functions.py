@@ -174,7 +174,7 @@ from amends import embedded_sync
 from blocking import buy_one, orders
 from store import store
 
-with embedded_sync("sqlite:///sagas.db", services=[store, orders]) as client:
+with embedded_sync("sqlite:///sagas.db", services=[store, orders], name="store") as client:
     print(client.run(buy_one("tea", "visa")).output)
     print(client.run(buy_one("tea", "expired")).reason)
 """
@@ -184,7 +184,7 @@ from amends import embedded_sync
 from checkout import checkout, orders
 from store import store
 
-with embedded_sync("sqlite:///sagas.db", services=[store, orders]) as client:
+with embedded_sync("sqlite:///sagas.db", services=[store, orders], name="store") as client:
     handle = client.start(checkout(["tea", "cup"], "expired"), saga_id="order-1")
     next(saga for saga in handle.watch() if saga.suspended)
 """
