@@ -239,6 +239,7 @@ def test_polling_inside_one_step_lasts_for_days(terminal):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.expects_warning("changed-locks")
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     check = "amends check checkout.py store.py --against sqlite:///sagas.db"
     assert check in GUIDE.read_text("utf-8")
