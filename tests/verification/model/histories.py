@@ -1,4 +1,7 @@
-"""Seeded random histories of sagas with fan-outs, parallel branches or a client, at exact times."""
+"""Seeded random histories of sagas with fan-outs, parallel branches or a client, at exact times.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
+"""
 
 from dataclasses import replace as with_fields
 from random import Random

@@ -2,6 +2,8 @@
 
 Each public function of `core/guards.py` is replaced in turn. If a removal goes unnoticed, either the guard is useless
 or a scenario is missing.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
 """
 
 from __future__ import annotations

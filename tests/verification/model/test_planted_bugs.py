@@ -1,4 +1,7 @@
-"""The model checker finds each planted bug and names the violated promise."""
+"""The model checker finds each planted bug and names the violated promise.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
+"""
 
 from __future__ import annotations
 

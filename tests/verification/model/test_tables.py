@@ -1,4 +1,7 @@
-"""The transition tables are complete and have no unreachable rows."""
+"""The transition tables are complete and have no unreachable rows.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
+"""
 
 from __future__ import annotations
 

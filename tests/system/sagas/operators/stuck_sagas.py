@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import grpc
 
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
     from pathlib import Path
 
+Kind = Literal["step", "step-with-lookup", "pivot", "retriable"]
+
 SHORT = Retry(
     initial_delay=timedelta(milliseconds=10),
     maximum_delay=timedelta(milliseconds=20),
@@ -30,18 +32,18 @@ NO = Reply(code=grpc.StatusCode.FAILED_PRECONDITION, text="no")
 
 
 def saga_of(
-    kinds: str, *, by_key: bool = True, sealing: bool = False, retry: Retry = SHORT
+    *kinds: Kind, by_key: bool = True, sealing: bool = False, retry: Retry = SHORT
 ) -> Saga[ScenarioInput, ScenarioOutput]:
-    """Steps a, b, c … one after the other: C compensatable, P pivot, R retriable, F compensatable with a lookup."""
-    saga = Saga(f"people-{kinds.lower()}", input=ScenarioInput, output=ScenarioOutput)
+    """Build a saga whose steps a, b, c … run in sequence. A "step" and a "step-with-lookup" have a compensation."""
+    saga = Saga("-".join(kinds), input=ScenarioInput, output=ScenarioOutput)
     last = None
     for name, kind in zip("abcde", kinds, strict=False):
         guarantee = Guarantee.BARRIER if sealing else None
-        if kind == "P":
+        if kind == "pivot":
             last = saga.pivot(name, Do(name=name), retry=retry)
-        elif kind == "R":
+        elif kind == "retriable":
             last = saga.retriable(name, Do(name=name), retry=retry)
-        elif kind == "F":
+        elif kind == "step-with-lookup":
             doubt = OnUnknown.PARK if sealing else None
             found = saga.step(
                 name,
@@ -58,7 +60,7 @@ def saga_of(
             last = saga.step(name, Do(name=name), retry=retry)
             undo = Undo(name=name) if by_key else Undo(effect_id=last.response.effect_id, name=name)
             last.compensated_by(undo, by_key=by_key, retry=retry)
-    if "F" not in kinds and last is not None:
+    if "step-with-lookup" not in kinds and last is not None:
         saga.output(ScenarioOutput)(effect_id=last.response.effect_id)
     return saga
 

@@ -35,7 +35,7 @@ async def run(operator: OperatorClient, *command: str) -> str:
 
 async def test_detect_investigate_resolve(tmp_path: Path) -> None:
     """An operator lists, inspects and resolves a dead letter, and the audit names them."""
-    async with begun(own_coordinator(tmp_path), saga_of("PR"), {"b": [NO]}) as (operator, _):
+    async with begun(own_coordinator(tmp_path), saga_of("pivot", "retriable"), {"b": [NO]}) as (operator, _):
         letter = await operator.open_letter("b")
         listed = await run(operator, "deadletter", "list")
         assert "1 of StepService/Do, FAILED_PRECONDITION  REFUSED" in listed
@@ -66,7 +66,7 @@ async def test_detect_investigate_resolve(tmp_path: Path) -> None:
 
 
 async def test_terminate_and_retry(tmp_path: Path) -> None:
-    async with begun(own_coordinator(tmp_path), saga_of("CR"), {"b": [NO]}) as (operator, steps):
+    async with begun(own_coordinator(tmp_path), saga_of("step", "retriable"), {"b": [NO]}) as (operator, steps):
         await operator.open_letter("b")
         assert "terminated; it is RUNNING" in await run(operator, "saga", "terminate", "s", "--reason", "harm")
         steps.plan["b/action"] = []

@@ -34,7 +34,7 @@ REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 
 async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:
     """L1: a retriable step that was parked is called again with its key, and the saga commits."""
-    async with begun(on_sqlite(), saga_of("PR"), {"b": [NO]}) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("pivot", "retriable"), {"b": [NO]}) as (operator, steps):
         letter = await operator.open_letter("b")
         steps.plan["b/action"] = [Reply()]
         answered = await operator.retry(letter)
@@ -58,7 +58,7 @@ async def test_a_retry_gives_a_fresh_budget(on_sqlite: Borrow) -> None:
 @pytest.mark.timeline
 @pytest.mark.invariant("S3")
 async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow) -> None:
-    async with begun(on_each_database(), saga_of("PR"), {"b": [NO]}) as (operator, steps):
+    async with begun(on_each_database(), saga_of("pivot", "retriable"), {"b": [NO]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.stub.ResolveDeadLetter(resolution(letter, "HAPPENED")))
         assert refusal.code == grpc.StatusCode.INVALID_ARGUMENT
@@ -87,7 +87,7 @@ async def test_resolved_retriable_step_lets_saga_commit(on_each_database: Borrow
 
 @pytest.mark.timeline
 async def test_waived_retriable_step_is_skipped(on_each_database: Borrow) -> None:
-    async with begun(on_each_database(), saga_of("PRR"), {"b": [NO]}) as (operator, _):
+    async with begun(on_each_database(), saga_of("pivot", "retriable", "retriable"), {"b": [NO]}) as (operator, _):
         await operator.resolve(await operator.open_letter("b"), "DID_NOT_HAPPEN")
         ended = await operator.wait_for_state("COMMITTED")
         assert intent_of(ended, "b").resolved_by == "ada"
@@ -96,7 +96,7 @@ async def test_waived_retriable_step_is_skipped(on_each_database: Borrow) -> Non
 @pytest.mark.timeline
 async def test_a_compensation_that_did_not_happen_is_still_owed(on_each_database: Borrow) -> None:
     """S4: that resolution is refused. Only a manual compensation settles the step."""
-    async with begun(on_each_database(), saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
+    async with begun(on_each_database(), saga_of("step", "step"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
         letter = await operator.open_letter("a", "compensation")
         failed = await operator.wait_for_state("COMPENSATION_FAILED")
         assert failed.compensations_owed == 1
@@ -113,7 +113,7 @@ async def test_a_compensation_that_did_not_happen_is_still_owed(on_each_database
 @pytest.mark.timeline
 async def test_an_unknown_action_that_happened_is_compensated(on_each_database: Borrow) -> None:
     """S4: the compensation uses the response that the operator supplies."""
-    async with begun(on_each_database(), saga_of("CC", by_key=False), {"b": [LOST]}) as (operator, steps):
+    async with begun(on_each_database(), saga_of("step", "step", by_key=False), {"b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         await operator.wait_for_state("COMPENSATION_FAILED")
         assert not steps.calls("b/compensation"), "nothing is undone with an empty id"
@@ -129,7 +129,7 @@ async def test_an_unknown_action_that_happened_is_compensated(on_each_database: 
 async def test_second_operator_finds_dead_letter_closed(on_each_database: Borrow) -> None:
     plan = {"b": [NO], "undo_a": [NO, NO, Reply()]}
     two_refusals = replace(SHORT, total_timeout=LONG.total_timeout)  # On a busy machine, `SHORT` can end after one.
-    async with begun(on_each_database(), saga_of("CC", retry=two_refusals), plan) as (operator, steps):
+    async with begun(on_each_database(), saga_of("step", "step", retry=two_refusals), plan) as (operator, steps):
         letter = await operator.open_letter("a", "compensation")
         await operator.retry(letter)
         assert await operator.resolve_error(letter, "UNDONE_BY_HAND") == (REFUSED, "DEAD_LETTER_CLOSED")
@@ -144,7 +144,7 @@ async def test_second_operator_finds_dead_letter_closed(on_each_database: Borrow
 @pytest.mark.invariant("S5")
 async def test_retries_after_terminate_keep_compensation_order(on_each_database: Borrow) -> None:
     plan = {"c": [Reply(delay_s=30)]}
-    async with begun(on_each_database(), saga_of("CCC"), plan) as (operator, steps):
+    async with begun(on_each_database(), saga_of("step", "step", "step"), plan) as (operator, steps):
         await operator.once(lambda saga: len(saga.intents) == 3)
         assert state_of(await operator.terminate()) == "COMPENSATION_FAILED"
 
@@ -169,7 +169,7 @@ async def test_retries_after_terminate_keep_compensation_order(on_each_database:
 
 @pytest.mark.invariant("S6")
 async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> None:
-    async with begun(on_sqlite(), saga_of("CP"), {"b": [LOST]}) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("step", "pivot"), {"b": [LOST]}) as (operator, steps):
         letter = await operator.open_letter("b")
         refusal = await refused(operator.abort())
         assert refusal.code == REFUSED
@@ -186,7 +186,7 @@ async def test_pivot_resolved_as_not_happened_rolls_back(on_sqlite: Borrow) -> N
 @pytest.mark.timeline
 async def test_abort_is_idempotent(on_each_database: Borrow) -> None:
     """S10: it leaves one audit entry."""
-    async with begun(on_each_database(), saga_of("CC", retry=LONG), {"b": [LOST]}) as (operator, steps):
+    async with begun(on_each_database(), saga_of("step", "step", retry=LONG), {"b": [LOST]}) as (operator, steps):
         await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         answers = [await operator.abort(), await operator.abort()]
         assert all(each.abort_requested for each in answers)
@@ -201,7 +201,7 @@ async def test_abort_is_idempotent(on_each_database: Borrow) -> None:
 
 
 async def test_run_now_skips_backoff(on_sqlite: Borrow) -> None:
-    async with begun(on_sqlite(), saga_of("C", retry=LONG), {"a": [LOST, Reply()]}) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("step", retry=LONG), {"a": [LOST, Reply()]}) as (operator, steps):
         await operator.once(lambda saga: any(each.HasField("next_attempt_time") for each in saga.intents))
         await operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id=operator.saga_id))
         await operator.wait_for_state("COMMITTED")
@@ -227,7 +227,7 @@ async def test_lookup_overrides_operator_resolution(
     on_sqlite: Borrow, lookup: Reply, found: str, reason: str, end: str
 ) -> None:
     plan = {"b": [LOST], "find_b": [LOST]}
-    async with begun(on_sqlite(), saga_of("CF", sealing=True), plan) as (operator, steps):
+    async with begun(on_sqlite(), saga_of("step", "step-with-lookup", sealing=True), plan) as (operator, steps):
         letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [lookup]
@@ -246,7 +246,9 @@ async def test_lookup_overrides_operator_resolution(
 
 async def test_manually_compensated_step_is_not_looked_up(on_sqlite: Borrow) -> None:
     """S4: a lookup would find the action and cause a second compensation."""
-    async with begun(on_sqlite(), saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
+    async with begun(
+        on_sqlite(), saga_of("step", "step-with-lookup", sealing=True), {"b": [LOST], "find_b": [LOST]}
+    ) as (operator, steps):
         letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
@@ -259,7 +261,9 @@ async def test_manually_compensated_step_is_not_looked_up(on_sqlite: Borrow) -> 
 
 
 async def test_refused_resolution_makes_no_lookup(on_sqlite: Borrow) -> None:
-    async with begun(on_sqlite(), saga_of("CF", sealing=True), {"b": [LOST], "find_b": [LOST]}) as (operator, steps):
+    async with begun(
+        on_sqlite(), saga_of("step", "step-with-lookup", sealing=True), {"b": [LOST], "find_b": [LOST]}
+    ) as (operator, steps):
         letter = await operator.open_letter("b")
         before = len(steps.calls("b/lookup"))
         steps.plan["b/lookup"] = [FOUND]
@@ -273,13 +277,13 @@ async def test_refused_resolution_makes_no_lookup(on_sqlite: Borrow) -> None:
 
 async def test_dead_letters_are_listed_and_counted(tmp_path: Path) -> None:
     """Dead letters are listed with their ids and grouped by method, reason and code."""
-    async with begun(own_coordinator(tmp_path), saga_of("CC"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
+    async with begun(own_coordinator(tmp_path), saga_of("step", "step"), {"b": [NO], "undo_a": [NO]}) as (operator, _):
         letter = await operator.open_letter("a", "compensation")
         listed = await operator.stub.ListDeadLetters(pb.ListDeadLettersRequest())
         (one,) = listed.dead_letters
         (group,) = listed.groups
         assert one.dead_letter_id == letter
-        assert one.definition_name == "people-cc"
+        assert one.definition_name == "step-step"
         assert one.method == "scenario.v1.StepService/Undo"
         assert one.last_status_code == "FAILED_PRECONDITION"
         assert group.method == one.method

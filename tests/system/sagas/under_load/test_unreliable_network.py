@@ -43,19 +43,24 @@ SHORT = Retry(
     maximum_refusal_count=2,
 )
 POLICIES = (CompensationFailurePolicy.CONTINUE, CompensationFailurePolicy.HALT)
-SHAPES = ("c c f", "c cf c", "cf P t", "c f p tt", "q c f t", "ff cc")
-"""Parallel steps are grouped. c: compensatable; f: compensatable with a lookup; q: read-only; p, P: pivot without and
-with a lookup; t: retriable.
-"""
+SHAPES = (
+    [["step"], ["step"], ["step_with_lookup"]],
+    [["step"], ["step", "step_with_lookup"], ["step"]],
+    [["step", "step_with_lookup"], ["pivot_with_lookup"], ["retriable"]],
+    [["step"], ["step_with_lookup"], ["pivot"], ["retriable", "retriable"]],
+    [["read_only"], ["step"], ["step_with_lookup"], ["retriable"]],
+    [["step_with_lookup", "step_with_lookup"], ["step", "step"]],
+)
+"""The steps of each saga. Those of one inner list run in parallel."""
 
 
-def definition(shape: str, promise: Promise, policy: CompensationFailurePolicy) -> Timeline:
+def definition(shape: list[list[str]], promise: Promise, policy: CompensationFailurePolicy) -> Timeline:
     """A saga of this shape."""
-    name = f"{shape.replace(' ', '-').replace('P', 'l')}-{'k' if promise is KEYED else 'b'}-{policy.name.lower()}"
+    name = f"shape{SHAPES.index(shape)}-{'k' if promise is KEYED else 'b'}-{policy.name.lower()}"
     saga: Timeline = Saga(name, input=TimelineInput, timeout=timedelta(minutes=5), compensation_failure_policy=policy)
     before: list[Step[DoRequest, DoResponse]] = []
-    for place, group in enumerate(shape.split()):
-        before = [_add(saga, kind, f"{kind.lower()}{place}{n}", promise, before) for n, kind in enumerate(group)]
+    for place, group in enumerate(shape):
+        before = [_add(saga, kind, f"{kind}_{place}_{n}", promise, before) for n, kind in enumerate(group)]
     return saga
 
 
@@ -64,16 +69,16 @@ def _add(
 ) -> Step[DoRequest, DoResponse]:
     do = promise.do(name=name)
     match kind:
-        case "q":
+        case "read_only":
             return saga.read_only(name, do, after=after, timeout=ATTEMPT, retry=SHORT)
-        case "t":
+        case "retriable":
             return saga.retriable(name, do, after=after, timeout=ATTEMPT, retry=SHORT)
-        case "p" | "P":
+        case "pivot" | "pivot_with_lookup":
             step = saga.pivot(name, do, after=after, timeout=ATTEMPT, retry=SHORT)
         case _:
             step = saga.step(name, do, after=after, timeout=ATTEMPT, retry=SHORT)
             step.compensated_by(promise.undo(name=name), by_key=True, timeout=ATTEMPT, retry=SHORT)
-    if kind in "fP":
+    if kind.endswith("_with_lookup"):
         step.looked_up_by(promise.find(name=name), timeout=ATTEMPT, retry=SHORT)
     return step
 

@@ -35,10 +35,17 @@ AnySaga: TypeAlias = Saga[ScenarioInput, None]
 BOUND_S = 60
 MANY = 120
 MAXIMUM_BURSTS = 4
-SHAPES = ("ccc", "cfc", "cpt", "cft", "rcPtt", "cct", "fPr", "crfpt")
-"""c: compensatable; f: the same with a lookup; n: its undo needs the response; p, P: pivot without and with a lookup;
-r: read-only; t: retriable.
-"""
+SHAPES = (
+    ("step", "step", "step"),
+    ("step", "step_with_lookup", "step"),
+    ("step", "pivot", "retriable"),
+    ("step", "step_with_lookup", "retriable"),
+    ("read_only", "step", "pivot_with_lookup", "retriable", "retriable"),
+    ("step", "step", "retriable"),
+    ("step_with_lookup", "pivot_with_lookup", "read_only"),
+    ("step", "read_only", "step_with_lookup", "pivot", "retriable"),
+)
+"""The steps of each saga, in order. A "step" and a "step_with_lookup" have a compensation."""
 
 ATTEMPT = timedelta(milliseconds=200)
 RETRY = Retry(
@@ -49,22 +56,22 @@ RETRY = Retry(
 )
 
 
-def definition(shape: str, *, by_key: bool) -> AnySaga:
+def definition(shape: tuple[str, ...], *, by_key: bool) -> AnySaga:
     """Build a saga. Without `by_key`, its compensations need the action's response."""
-    saga = Saga(f"{shape.lower()}-{int(by_key)}", input=ScenarioInput, timeout=timedelta(minutes=1))
+    saga = Saga(f"shape-{SHAPES.index(shape)}-{int(by_key)}", input=ScenarioInput, timeout=timedelta(minutes=1))
     for number, kind in enumerate(shape):
-        name = f"{kind.lower()}{number}"
-        if kind == "r":
+        name = f"{kind}_{number}"
+        if kind == "read_only":
             saga.read_only(name, Do(name=name), timeout=ATTEMPT, retry=RETRY)
-        elif kind == "t":
+        elif kind == "retriable":
             saga.retriable(name, Do(name=name), timeout=ATTEMPT, retry=RETRY)
-        elif kind == "p":
+        elif kind == "pivot":
             saga.pivot(name, Do(name=name), timeout=ATTEMPT, retry=RETRY)
-        elif kind == "P":
+        elif kind == "pivot_with_lookup":
             pivot = saga.pivot(name, DoFindable(name=name), timeout=ATTEMPT, retry=RETRY)
             pivot.looked_up_by(Find(name=name), timeout=ATTEMPT, retry=RETRY)
         else:
-            _undoable(saga, name, findable=kind == "f", by_key=by_key)
+            _undoable(saga, name, findable=kind == "step_with_lookup", by_key=by_key)
     return saga
 
 
@@ -177,12 +184,13 @@ async def resting(client: SagaClient, saga_id: str) -> saga_pb2.Saga:
 def judge(saga: saga_pb2.Saga, steps: UnreliableSteps) -> None:
     """Fail if the participant's state contradicts the saga's outcome."""
     keys = {i.step: i.idempotency_key for i in saga.intents if i.direction == saga_pb2.DIRECTION_ACTION}
-    done = {step for step, key in keys.items() if key in steps.done and not step.startswith("r")}
+    done = {step for step, key in keys.items() if key in steps.done and not step.startswith("read_only")}
     undone = {step for step, key in keys.items() if key in steps.undone}
     asked = {letter.step for letter in saga.dead_letters}
     where = f"{saga.definition_name} {saga}"
     if saga.state == saga_pb2.Saga.STATE_COMMITTED:
-        assert len(keys) == len(saga.definition_name.partition("-")[0]), where
+        _, shape_index, _ = saga.definition_name.split("-")
+        assert len(keys) == len(SHAPES[int(shape_index)]), where
         assert all(key in steps.done for key in keys.values()), where
         assert not undone, where
     elif saga.state == saga_pb2.Saga.STATE_COMPENSATED:
@@ -195,7 +203,7 @@ def judge(saga: saga_pb2.Saga, steps: UnreliableSteps) -> None:
         assert saga.point_of_no_return_passed, where
         assert asked, where
         assert not undone, f"S6: {where}"
-    pivot = next((step for step in done if step.startswith("p")), None)
+    pivot = next((step for step in done if step.startswith("pivot")), None)
     assert pivot is None or not undone, f"S6: {pivot} happened, yet {undone}: {where}"
     newest_first(saga, steps, keys)
     keyed(saga, steps)

@@ -2,6 +2,8 @@
 
 Each saga moves through the `Graph` of one scenario. They start in a fixed order, but at any time. The model keeps their
 queues as a ledger does, with the real guards. The checks only ask which sagas have begun and which have ended.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The parents to explore. `make explore` runs all of them and the test suite runs `PARENT_SAMPLE`."""
+"""The parents to explore. `make explore` runs all of them and the test suite runs `PARENT_SAMPLE`.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The scenarios to explore. `make explore` runs all of them and the test suite runs a slice."""
+"""The scenarios to explore. `make explore` runs all of them and the test suite runs a slice.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
+"""
 
 from __future__ import annotations
 

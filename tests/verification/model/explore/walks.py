@@ -1,6 +1,8 @@
 """Random walks through sagas that are too large to search exhaustively.
 
 The exhaustive search gives all steps the same options and enables few faults at once. These walks mix both.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
 """
 
 from __future__ import annotations

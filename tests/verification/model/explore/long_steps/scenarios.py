@@ -1,4 +1,7 @@
-"""The sagas with long steps that `make explore` searches. The test suite runs `LONG_SAMPLE`."""
+"""The sagas with long steps that `make explore` searches. The test suite runs `LONG_SAMPLE`.
+
+A shape such as "C-P" is a compensatable step and then a pivot. `shapes.Scenario` explains the notation.
+"""
 
 from dataclasses import dataclass, replace
 
