@@ -21,15 +21,18 @@ if TYPE_CHECKING:
 @asynccontextmanager
 async def serve_read_only(settings: Settings, unix_address: str) -> AsyncGenerator[None]:
     """Serve while the block runs. Other RPCs return UNIMPLEMENTED. Raises `LedgerError` or `CannotListenError`."""
-    settings = settings.model_copy(update={"start_held": False, "participants_file": ""})  # both would write
+    # A start with either of these settings would write to the ledger: a hold, or the file's participants.
+    settings = settings.model_copy(update={"start_held": False, "participants_file": ""})
     api = api_settings(settings, Security(settings))
     server = ApiServer(replace(api, unix_address=unix_address, read_only=True))
     coordinator = _coordinator(settings, server)
 
     try:
         try:
-            await coordinator.start()  # Only `run` would claim sagas.
-        except LedgerNameError as error:  # Responses show idempotency keys.
+            await coordinator.start()  # This claims no saga. `run` does that, and is never called here.
+        except LedgerNameError as error:
+            # The ledger has another name than the settings. That name is part of the idempotency keys that responses
+            # show, so start again with the ledger's own name. A reader then need not know it.
             await coordinator.abandon()
             coordinator = _coordinator(settings.model_copy(update={"ledger_name": error.name}), server)
             await coordinator.start()

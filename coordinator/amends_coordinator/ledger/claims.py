@@ -9,6 +9,7 @@ claim takes a batch of them, moves their timers with `core.restore`, and deletes
 
 from __future__ import annotations
 
+from enum import StrEnum, auto
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import EventContext
@@ -31,6 +32,19 @@ LARGE_BATCH_BYTES = 4 << 20
 """A batch takes small and large sagas until it has this much of each. A first decision can multiply a size."""
 
 
+class Skip(StrEnum):
+    """Why a claim has left a large saga in the ledger."""
+
+    NO_ROOM = auto()
+    """The batch or the node has its share of large sagas. The next claim may take this one."""
+    OVERSIZED = auto()
+    """The saga is above `ClaimQuota.largest_bytes`, so another claim would skip it too."""
+
+
+_NO_ROOM = Skip.NO_ROOM
+_OVERSIZED = Skip.OVERSIZED
+
+
 class ClaimSelector:
     """Accepts offered sagas in order, up to `limit` and within `room`. Sagas in `held` are skipped."""
 
@@ -43,10 +57,8 @@ class ClaimSelector:
         self._small_bytes = 0
         self._large_bytes = 0
         self._is_cut_short = False
-        self._lacks_room = False
-        self._skipped_oversized = False
 
-        self.skipped_large = False
+        self.skips: set[Skip] = set()
         self.locks_pending = False
         self.picked: dict[SagaId, None] = {}
         self.saturated: set[WaitReason] = {queue for queue, left in room.left.items() if left <= 0}
@@ -72,12 +84,13 @@ class ClaimSelector:
 
     def result(self, sagas: Iterable[StoredSaga]) -> Claimed:
         """Return the claim of the picked sagas that could be loaded."""
-        has_more = self.wanted <= 0 or (self._lacks_room and self._large_bytes < self._room.large_bytes)
+        lacked_room = _NO_ROOM in self.skips
+        has_more = self.wanted <= 0 or (lacked_room and self._large_bytes < self._room.large_bytes)
         return Claimed(
             sagas,
             has_more=has_more,
-            skipped_large=self._lacks_room,
-            skipped_oversized=self._skipped_oversized,
+            skipped_large=lacked_room,
+            skipped_oversized=_OVERSIZED in self.skips,
             locks_pending=self.locks_pending,
         )
 
@@ -89,14 +102,14 @@ class ClaimSelector:
         """Take a saga that `considers` accepts, unless it is large and does not fit. Return whether it was taken."""
         if size_bytes <= LARGE_BYTES:
             self._small_bytes += size_bytes
-        elif self.takes_large and size_bytes <= self._room.largest_bytes:
-            self._large_bytes += size_bytes
-        else:
-            self.skipped_large = True
-            # The reasons stay apart, because only a saga that lacked room makes `result` ask for another claim.
-            self._lacks_room |= not self.takes_large
-            self._skipped_oversized |= self.takes_large
+        elif not self.takes_large:
+            self.skips.add(_NO_ROOM)
             return False
+        elif size_bytes > self._room.largest_bytes:
+            self.skips.add(_OVERSIZED)
+            return False
+        else:
+            self._large_bytes += size_bytes
 
         self.picked[saga_id] = None
         if waits_for is not None:

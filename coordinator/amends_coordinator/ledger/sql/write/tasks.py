@@ -80,7 +80,7 @@ def claim(
         while has_more and selector.wanted > 0:
             # Fetch extra rows, so that sagas already held or picked cannot hide others.
             row_limit = selector.wanted + selector.passed_over
-            due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated), skip_large=selector.skipped_large)
+            due = _due(goes_first=goes_first, any_saturated=bool(selector.saturated), skip_large=bool(selector.skips))
             saturated = sorted(queue.name for queue in selector.saturated)
             values = {"me": node_id, "now": now, "most": row_limit, "saturated": saturated}
             rows = connection.execute(due, values).all()
