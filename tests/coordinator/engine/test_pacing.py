@@ -14,11 +14,11 @@ WRITE_S = 0.002
 
 
 class Node:
-    """Eight sagas of a burst write without a break. On a saturated node, the turn after a rare write is long."""
+    """Eight sagas of a burst write without a break. Each rare write is followed by some long turns of the loop."""
 
-    def __init__(self, *, is_saturated):
+    def __init__(self, long_turn_count):
         self.burst_write_count = 0
-        self._is_saturated = is_saturated
+        self._long_turn_count = long_turn_count
         self._busy_s = 0.0
         self._pacing = Pacing(self)
 
@@ -40,8 +40,9 @@ class Node:
             await self._pacing.write("sign_up", partial(self._rare_write, write_s))
 
     async def _rare_write(self, write_s):
-        if self._is_saturated:
+        for _ in range(self._long_turn_count):
             self._busy_s += 0.0006
+            await asyncio.sleep(0)
         await asyncio.sleep(write_s)
 
     async def _order(self):
@@ -51,7 +52,8 @@ class Node:
 
 
 def burst_writes(work, *, is_saturated):
-    node = Node(is_saturated=is_saturated)
+    """Even a node with time to spare has a single long turn now and then."""
+    node = Node(long_turn_count=2 if is_saturated else 1)
     return run(lambda: node.burst_writes_during(partial(work, node)))
 
 

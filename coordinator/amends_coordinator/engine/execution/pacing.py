@@ -26,6 +26,8 @@ BURST_WRITES = 4
 """With fewer writes in progress, there is no burst."""
 LONG_TURN_S = 0.0005
 """A turn of a loop that has time to spare takes a few dozen microseconds."""
+LONG_TURNS = 2
+"""The loop is saturated after this many long turns in a row. Any node has a single one now and then."""
 
 TICK_S = 0.001
 """A pause counts ticks instead of time. A long turn has only one tick, so the burst's remaining work costs few."""
@@ -65,7 +67,7 @@ class Pacing:
 
     async def _go_ahead(self, write: Callable[[], Awaitable[Result]]) -> Result:
         if self._common_write_count >= BURST_WRITES:
-            asyncio.get_running_loop().call_soon(self._pause_if_saturated, self._clock.elapsed_s())
+            asyncio.get_running_loop().call_soon(self._pause_if_saturated, self._clock.elapsed_s(), 1)
 
         self._rare_write_count += 1
         try:
@@ -74,9 +76,14 @@ class Pacing:
             self._rare_write_count -= 1
             self._gap_ticks = 0
 
-    def _pause_if_saturated(self, previous_turn_s: float) -> None:
+    def _pause_if_saturated(self, previous_turn_s: float, turn_count: int) -> None:
         now_s = self._clock.elapsed_s()
-        if self._pause is None and now_s >= self._next_pause_s and now_s - previous_turn_s > LONG_TURN_S:
+        if self._pause is not None or now_s < self._next_pause_s or now_s - previous_turn_s <= LONG_TURN_S:
+            return
+
+        if turn_count < LONG_TURNS:
+            asyncio.get_running_loop().call_soon(self._pause_if_saturated, now_s, turn_count + 1)
+        else:
             self._pause = asyncio.Event()
             self._tick(self._pause, now_s + MAX_PAUSE_S, tick_count=0)
 
