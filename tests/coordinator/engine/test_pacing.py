@@ -1,12 +1,20 @@
 """A rarely used saga goes ahead of a burst, but only on a saturated node, and not for long."""
 
 import asyncio
+import itertools
+from datetime import timedelta
 from functools import partial
 
 import pytest
 
 from amends.testing import run
 from amends_coordinator.engine.execution.pacing import MAX_PAUSE_S, Pacing
+from amends_coordinator.ledger.memory.ledger import MemoryLedger
+from amends_coordinator.ports.engine import StartRequest
+from tests.coordinator.engine.cluster import clock
+from tests.support.engine.running import running_engine, stored, succeed
+from tests.support.scenarios.sagas import steps
+from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -86,3 +94,45 @@ def test_steady_rare_sagas_leave_a_burst_three_quarters_of_its_rate():
     unpaused_count = burst_writes(steady, is_saturated=False)
 
     assert 0.75 * unpaused_count < burst_writes(steady, is_saturated=True) < unpaused_count
+
+
+class LedgerWithSlowSignUps(MemoryLedger):
+    async def start(self, new):
+        await asyncio.sleep(0.2 if new.saga.id == "sign-up" else WRITE_S)
+        return await super().start(new)
+
+    async def append(self, write):
+        await asyncio.sleep(WRITE_S)
+        return await super().append(write)
+
+
+@on_virtual_time
+async def test_pause_does_not_shorten_the_timeout_of_an_attempt():
+    saturated = clock()
+    saturated.elapsed_s = partial(next, itertools.count(step=0.0006))  # Each turn looks long.
+    left_us = []
+
+    async def answer(request):
+        if request.saga_id != "sign-up":
+            left_us.append(request.deadline_time - saturated.now())
+        return await succeed(request)
+
+    async with running_engine(LedgerWithSlowSignUps(), answer=answer, clock=saturated) as node:
+        checkout = stored(steps("a", "b", attempt_timeout=timedelta(milliseconds=100)))
+        await node.ledger.put_definition(checkout)
+
+        async def order(number):
+            await asyncio.sleep(number * WRITE_S / 4)
+            await node.engine.start(StartRequest(saga_id=f"order-{number}", definition=checkout, input=b""))
+            await node.end(f"order-{number}")
+
+        began_us = saturated.now()
+        burst = asyncio.gather(*map(order, range(60)))
+        await asyncio.sleep(0.02)
+        signing_up = asyncio.create_task(node.start("sign-up", "greet"))
+        await burst
+        burst_us = saturated.now() - began_us
+        await signing_up
+
+    assert burst_us > 200_000, "the burst was not paused"
+    assert min(left_us) > 90_000
