@@ -1,5 +1,9 @@
 """The log summarizes an exception that many calls raise."""
 
+import uuid
+from concurrent.futures import ProcessPoolExecutor
+from ipaddress import ip_address
+from multiprocessing import get_context
 from types import SimpleNamespace
 
 import pytest
@@ -58,6 +62,16 @@ def test_frequent_exception_hides_no_other(caplog):
     reporter.log("refund", ConnectionError())
 
     assert caplog.messages == ["charge raised KeyError", "refund raised ConnectionError"]
+
+
+def test_each_bug_in_a_process_pool_gets_its_own_traceback(caplog):
+    reporter = ExceptionReporter("shop")
+
+    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
+        for parse, text in [(uuid.UUID, "a"), (ip_address, "a"), (uuid.UUID, "b")]:
+            reporter.log("parse", pool.submit(parse, text).exception())
+
+    assert [bool(record.exc_info) for record in caplog.records] == [True, True, False]
 
 
 def test_summaries_are_spaced_out_except_for_the_final_one(caplog):

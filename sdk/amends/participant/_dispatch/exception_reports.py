@@ -114,5 +114,11 @@ class ExceptionReporter:
 
 def _origin(error: BaseException) -> tuple[object, ...]:
     """Return an exception's type and the places in it and its causes, without messages, which often hold ids."""
-    stack = (place for link in exception_chain(error) for place in traceback.extract_tb(link.__traceback__))
-    return type(error), *((place.filename, place.lineno) for place in stack if SDK_FOLDER not in place.filename)
+    chain = exception_chain(error)
+    stack = (place for link in chain for place in traceback.extract_tb(link.__traceback__))
+    places = [(place.filename, place.lineno) for place in stack if SDK_FOLDER not in place.filename]
+
+    # A process pool sends its worker's traceback as the message of a cause.
+    lines = (line for cause in chain[1:] for line in exception_message(cause).splitlines())
+    remote_places = [line for line in lines if line.startswith('  File "')]
+    return type(error), *places, *remote_places
