@@ -22,6 +22,9 @@ SHARED_REQUEST_ID = "attach"
 class AttachedSaga(DrivenSaga):
     """A saga that several clients share. See `SagaClient.attach`. Several tasks may use it at once.
 
+        async with client.attach("sale-1", create=True) as saga:
+            await saga.call("hold", hold(seat))
+
     Besides the errors that they list, its methods raise `DriverReplacedError` if a client has taken the saga over with
     `open(resume=...)`, and `CoordinatorUnavailableError` after an outage longer than `unavailable_timeout`.
 

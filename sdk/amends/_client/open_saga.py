@@ -30,6 +30,10 @@ from amends.results import Committed, CompensationFailed
 class OpenSaga(DrivenSaga):
     """A saga that this client drives. See `SagaClient.open`. Several tasks may use it at once.
 
+        async with client.open("sale-1") as saga:
+            await saga.call("hold", hold(seat))
+            await saga.commit(pivot=saga.defer("pay", pay(card)))
+
     Besides the errors that they list, its methods raise `DriverReplacedError` if another client has resumed the saga,
     and `CoordinatorUnavailableError` after an outage longer than both `idle_timeout` and `unavailable_timeout`.
 

@@ -22,6 +22,9 @@ T_co = TypeVar("T_co", covariant=True)
 class SagaStatus(Generic[T_co]):
     """A saga's state, and what its function and its long steps report while it runs. `SagaHandle.status` returns it.
 
+        now = await handle.status(Phase)
+        print(now.state, now.value, now.progress("restore", str))
+
     Fields match by name, so a class may change while sagas run. Unknown fields are ignored, and missing ones take their
     defaults. A value that still does not fit is None, and a warning is logged once.
 

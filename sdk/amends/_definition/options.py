@@ -54,6 +54,8 @@ class CompensationFailurePolicy(Enum):
 class Retry:
     """The retry policy of a call.
 
+        await saga.call(hold(seat), retry=Retry(total_timeout=timedelta(minutes=2)))
+
     Delays double from `initial_delay` to `maximum_delay`. Half of each delay is random jitter. Each duration has two
     defaults: the first for actions up to and including the pivot, the second for all other calls. The first limit
     that is reached ends the retries.

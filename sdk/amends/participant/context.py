@@ -216,7 +216,12 @@ def _no_deadline() -> float | None:
 
 
 class StepContext:
-    """Describes one attempt of a step's action, compensation or lookup. Get it from `current_step()`."""
+    """Describes one attempt of a step's action, compensation or lookup. Get it from `current_step()`.
+
+    @payments.step
+    def pay(cents: int) -> str:
+        return provider.charge(cents, idempotency_key=current_step().key_uuid)
+    """
 
     # Every call creates one, and slots with properties are faster to build than a frozen dataclass.
     __slots__ = (

@@ -58,6 +58,8 @@ class NotDone(BaseException):
 class Rejected(NotDone):
     """Reject the call: the handler did nothing, and a retry would not help.
 
+        raise Rejected("the card is declined", reason="CARD_DECLINED")
+
     Raise it before any side effect, or inside a transaction that rolls back. Rejecting a compensatable or pivot step
     rolls the saga back. In a lookup, `code=NOT_FOUND` means that the action has not run.
 
@@ -105,6 +107,8 @@ def with_code(refusal: Rejected, code: grpc.StatusCode) -> Rejected:
 
 class TryLater(NotDone):
     """Ask for a retry: the handler did nothing, and the attempt counts as not sent.
+
+        raise TryLater("the provider is busy", retry_after=timedelta(seconds=30))
 
     Raise it only before any side effect. The coordinator takes it as proof that the call did not start. A compensation
     that raises it for its whole retry budget gets a dead letter.

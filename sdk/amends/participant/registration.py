@@ -63,6 +63,9 @@ DEPLOYED_ADVICE = ADVICE | {grpc.StatusCode.UNAVAILABLE: "check coordinator=, th
 class Announcer:
     """Registers a gRPC server that you run yourself as a participant instance.
 
+        async with Announcer("seats", coordinator="localhost:7070", address="127.0.0.1:7101", servicers=[seats]):
+            await server.wait_for_termination()
+
     Use it on one event loop. Start it once the server listens, and stop it after the server has finished its calls.
 
     Args:
