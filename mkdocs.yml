@@ -48,6 +48,11 @@ plugins:
             separate_signature: true
             show_signature_annotations: true
             show_bases: false  # many are private
+            show_overloads: false
+            members_order: source
+            group_by_category: false
+            docstring_section_style: list  # a table does not fit on a phone
+            line_length: 80
             show_root_heading: true
             show_source: false
             docstring_options:
@@ -60,6 +65,7 @@ markdown_extensions:
       permalink: true
       toc_depth: 4
   - pymdownx.highlight:
+      default_lang: python  # for the indented examples in docstrings
       pygments_lang_class: true  # manual.css wraps console output
   - pymdownx.superfences:
       custom_fences:

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Protocol
 
 SOURCE_LINK = re.compile(r"\[`([\w.]+)`\]\(\.\./\.\./(?:sdk|coordinator)/[\w/]+\.py\)")
+CITED_PAGE = re.compile(r"(?<=[\s>])docs/([\w/-]+)\.md")
 HIDDEN_BY_MODULES = {"barrier.transaction", "barrier.effect", "barrier.lookup"}
 MERMAID = "assets/vendor/mermaid-tiny-11.17.2/mermaid.tiny.js"
+DIAGRAM_START = '<pre class="mermaid"><code>'
+DIAGRAM_OPTIONS = {
+    "themeVariables": {"signalColor": "#888888"},  # The theme leaves arrowheads black in dark mode.
+    "flowchart": {"nodeSpacing": 30, "rankSpacing": 25, "padding": 8},
+    "sequence": {"mirrorActors": False, "width": 110, "height": 40, "actorMargin": 20, "diagramMarginX": 10},
+}
+"""Mermaid scales a diagram to the page, so its default margins would make the text too small on a phone."""
 
 
 class Page(Protocol):
@@ -17,11 +26,20 @@ class Page(Protocol):
 
 
 def on_page_content(html: str, page: Page, **_: object) -> str:
+    """Link the pages that docstrings cite, and prepare the diagrams."""
+    site_root = "../" * page.url.count("/")
+    if page.url.startswith("reference/sdk/"):
+        html = CITED_PAGE.sub(rf'<a href="{site_root}\1.html">\g<0></a>', html)
+    return _with_mermaid(html, site_root)
+
+
+def _with_mermaid(html: str, site_root: str) -> str:
     """Load the vendored Mermaid, so that the theme does not download it. It is large, so only diagrams load it."""
-    if 'class="mermaid"' not in html:
+    if DIAGRAM_START not in html:
         return html
 
-    site_root = "../" * page.url.count("/")
+    directive = "%%{init: " + json.dumps(DIAGRAM_OPTIONS) + "}%%\n"
+    html = html.replace(DIAGRAM_START, DIAGRAM_START + directive)
     return f'{html}<script src="{site_root}{MERMAID}"></script>'
 
 
