@@ -12,7 +12,10 @@ from pathlib import Path
 SDK = Path(__file__).resolve().parent.parent / "sdk" / "amends"
 COPIES = {
     "_client/sync_client.py": ("_client/client.py", "_client/handle.py"),
-    "_client/sync_sagas.py": ("_client/driven_saga.py", "_client/open_saga.py"),
+    "_client/client_driven/sync_sagas.py": (
+        "_client/client_driven/driven_saga.py",
+        "_client/client_driven/open_saga.py",
+    ),
     "participant/registration.py": ("participant/registration.py",),
 }
 """The files with a class `SyncX`, and those with its `X`."""

@@ -31,7 +31,7 @@ from amends import Saga, barrier
 from amends._shared import headers
 from amends._shared.catalogue import entries
 from amends.testing._matrix.cases import cases_of
-from amends.testing._matrix.catalogue import RESUMED, STOPPED_AT_REPORT, WEBHOOK
+from amends.testing._matrix.injection.catalogue import RESUMED, STOPPED_AT_REPORT, WEBHOOK
 from amends.v1.error_reason_pb2 import ErrorReason
 from amends_coordinator.core.transitions import INTENT_TRANSITIONS, SAGA_TRANSITIONS
 from amends_coordinator.grpc_api.errors import RULES

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from amends._operator import bulk
-from amends._shared import batching, child_sagas, long_steps, metadata, repair, step_forms, waits
+from amends._shared import batching, long_steps, metadata, repair
+from amends._shared.definitions import child_sagas, step_forms, waits
 from amends._shared.payloads import json as payload_json
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text

@@ -105,9 +105,9 @@ def is_main(path: str) -> bool:
 EMBEDS_COORDINATOR = frozenset(
     f"sdk/amends/testing/{name}.py"
     for name in (
-        "_matrix/faults",
-        "_matrix/point_faults",
-        "_matrix/report_faults",
+        "_matrix/injection/faults",
+        "_matrix/injection/point_faults",
+        "_matrix/injection/report_faults",
         "_runtime/fault_hooks",
         "_runtime/participants",
         "_runtime/rehearsal",

@@ -11,10 +11,10 @@ from tests.support.processes import CHECKOUT
 
 pytestmark = pytest.mark.slow
 
-AGENT_ADAPTERS = ("adk/", "langgraph/", "_shared/versions.py")
+AGENT_ADAPTERS = ("adk/", "langgraph/", "_support/versions.py")
 
 OTHER_WARNINGS = {
-    "_client/notices.py": 1,
+    "_client/rpc/notices.py": 1,
     "_shared/catalogue/emitting.py": 1,  # `emit` itself
     "_shared/tls/files.py": 1,
     "_storage/barrier/errors.py": 1,
@@ -23,13 +23,13 @@ OTHER_WARNINGS = {
     "_storage/outbox/relay.py": 2,
     "django/_starts.py": 2,  # the `log=` of an `emit`
     "participant/_code_check.py": 1,
-    "participant/_dispatch/aio_server.py": 1,
+    "participant/_dispatch/servers/aio_server.py": 1,
     "participant/_dispatch/concurrency.py": 1,
     "participant/_dispatch/django_connections.py": 2,
     "participant/_dispatch/long_steps.py": 1,
     "participant/_dispatch/step_calls.py": 2,
-    "participant/_dispatch/watchdog.py": 1,
-    "participant/_runs/worker.py": 1,
+    "participant/_dispatch/limits/watchdog.py": 1,
+    "participant/_saga_functions/worker.py": 1,
     "participant/registration.py": 3,
     "participant/server.py": 1,
     "amends_coordinator/auth/jwts.py": 1,

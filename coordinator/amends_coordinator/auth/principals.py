@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
-from amends._shared.child_sagas import DEAD_LETTER_PREFIX
+from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.inputs import encode_like, parse_toml
 from amends._shared.tls.files import CredentialsError
 from amends_coordinator.auth.errors import PermissionDeniedError

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._shared.child_sagas import (
+from amends._shared.definitions.child_sagas import (
     descendants,
     generations,
     has_default_timeout,
@@ -18,8 +18,8 @@ from amends._shared.child_sagas import (
     needs_format_8,
     needs_format_9,
 )
-from amends._shared.retries import MINIMUM_ATTEMPTS
-from amends._shared.step_forms import Form, form_of, time_source
+from amends._shared.definitions.retries import MINIMUM_ATTEMPTS
+from amends._shared.definitions.step_forms import Form, form_of, time_source
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, StepName, item_name

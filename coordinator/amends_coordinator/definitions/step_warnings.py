@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends._shared.catalogue.entries import definitions as entries
-from amends._shared.step_forms import Form, form_of
+from amends._shared.definitions.step_forms import Form, form_of
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import CHILD_PREFIX

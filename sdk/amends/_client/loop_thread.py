@@ -20,8 +20,8 @@ from weakref import WeakSet
 from amends._connection.failover import FailoverChannel
 from amends._connection.patched_runtimes import refuse_green_threads
 from amends._connection.poller import handle_loop_error
-from amends._shared import django_pools
 from amends._shared.threads import ThreadPool, running_loop
+from amends._support import django_pools
 from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
 T = TypeVar("T")

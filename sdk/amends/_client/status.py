@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar, cast
 
+from amends._definition.declared.steps import Step
 from amends._definition.payloads import message_class
 from amends._definition.payloads.class_json import from_public_json
-from amends._definition.steps import Step
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.functions import STATUS_UNREADABLE
 from amends.errors import DefinitionError

@@ -9,8 +9,8 @@ from amends._console.rendering import label, word
 from amends._operator.history import Milestone
 from amends._operator.labels import intent_state
 from amends._operator.summary import Fold, summarize
+from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.saga_functions import LAUNCH_STEP
-from amends._shared.step_forms import Form, form_of
 from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DIRECTION_COMPENSATION, RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 

@@ -33,8 +33,8 @@ from amends._operator.payloads import UNPRINTABLE, row_id
 from amends._operator.python_text import one_line
 from amends._operator.summary import has_failed, letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
-from amends._shared.polls import is_polling
 from amends._shared.repair import pivot_advice
+from amends._support.polls import is_polling
 
 
 def word(message: Any, field: str = "state") -> str:

@@ -9,9 +9,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
-from amends._definition.builders import BaseService, builder_of, built_class
-from amends._definition.descriptors import descriptor_set
-from amends._definition.functions import (
+from amends._definition.calls.methods import declarations
+from amends._definition.decorators.python_steps import (
     FUNCTION_NAME,
     FunctionStep,
     MethodStep,
@@ -19,7 +18,11 @@ from amends._definition.functions import (
     descriptors_of,
     is_user_step,
 )
-from amends._definition.methods import declarations
+from amends._definition.decorators.saga_functions import SagaFunction, requires_options
+from amends._definition.decorators.service_files import service_file
+from amends._definition.decorators.signatures import signature_of
+from amends._definition.decorators.step_declarations import StepDeclaration, warn_of_long_timeout
+from amends._definition.decorators.step_signatures import is_method_step
 from amends._definition.options import (
     CompensationFailurePolicy,
     Guarantee,
@@ -28,15 +31,12 @@ from amends._definition.options import (
     check_type,
     declared_limits,
 )
-from amends._definition.proto_files import DerivedService, proto_sources, register_service
-from amends._definition.saga_functions import SagaFunction, requires_options
-from amends._definition.service_files import service_file
+from amends._definition.payloads.builders import BaseService, builder_of, built_class
+from amends._definition.protos.descriptors import descriptor_set
+from amends._definition.protos.proto_files import DerivedService, proto_sources, register_service
 from amends._definition.signals import Signal, declared_signals, reply_class
-from amends._definition.signatures import signature_of
-from amends._definition.step_declarations import StepDeclaration, warn_of_long_timeout
-from amends._definition.step_signatures import is_method_step
 from amends._inference import database_writes
-from amends._shared import engine_events
+from amends._support import engine_events
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
-    from amends._definition.decorator_types import SagaDecorator, StepDecorator, TransactionDecorator
+    from amends._definition.decorators.decorator_types import SagaDecorator, StepDecorator, TransactionDecorator
 
 
 _SERVICE_NAME = rf"{FUNCTION_NAME}(\.{FUNCTION_NAME})+"

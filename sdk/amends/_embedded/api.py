@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     import grpc
 
-    from amends._client.transport import Transport
+    from amends._client.rpc.transport import Transport
 
     NewRelay = Callable[..., AbstractAsyncContextManager[object]]
 

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from amends._inference import started_work
-from amends._shared import engine_events
-from amends._shared.sql_text import OF_BARRIER, django_statement_text, is_commit, is_write, statement_starts
+from amends._support import engine_events
+from amends._support.sql_text import OF_BARRIER, django_statement_text, is_commit, is_write, statement_starts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 
-from amends._client.transport import Timeouts, Transport, matching_sagas
+from amends._client.rpc.transport import Timeouts, Transport, matching_sagas
 from amends._connection.credentials import Credentials
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub

@@ -6,9 +6,9 @@ from contextlib import suppress
 from amends._operator.diagnosis import attempt_text
 from amends._shared.formats import duration, enum_word
 from amends._shared.long_steps import STOPPED
-from amends._shared.polls import is_poll
 from amends._shared.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
 from amends._shared.saga_functions import FUNCTION_SILENT, LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
+from amends._support.polls import is_poll
 from amends.v1.saga_pb2 import (
     DIRECTION_LOOKUP,
     OUTCOME_NOT_SENT,

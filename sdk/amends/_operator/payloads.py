@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError, EncodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
-from amends._client.transport import Transport
+from amends._client.rpc.transport import Transport
 from amends._definition.payloads.class_json import mark_nulls, proto_json
 from amends._definition.payloads.json_checks import fill_message
 from amends._definition.payloads.public_json import natural_json
@@ -32,11 +32,11 @@ from amends._operator.functions import Details
 from amends._operator.json_input import load_json, parse_json
 from amends._operator.labels import is_launch, is_reply
 from amends._operator.python_text import field_texts, is_python, one_line, python_text
+from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
 from amends._shared.payloads.rules import BOX, BOX_KEY, is_repeated, payload_form
 from amends._shared.saga_functions import signal_of
-from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import AuditEntry, ListAuditEntriesRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub

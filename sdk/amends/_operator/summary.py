@@ -34,8 +34,8 @@ from amends._operator.labels import (
 )
 from amends._shared.formats import some_of
 from amends._shared.inputs import clean
-from amends._shared.polls import is_polling
 from amends._shared.saga_functions import is_queued_step, signal_of
+from amends._support.polls import is_polling
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Intent, Saga
 
 if TYPE_CHECKING:

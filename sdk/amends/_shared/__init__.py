@@ -1,1 +1,1 @@
-"""Helpers and wire rules that any package may import. The coordinator imports no other hand-written SDK code."""
+"""The rules and helpers that the coordinator imports. It imports no other hand-written SDK code."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 from google.adk.errors import StaleSessionError
 from google.adk.events import Event, EventActions
 
-from amends._client.effect import describe
+from amends._client.client_driven.effect import describe
 from amends.adk._payloads.values import secrets_in
 from amends.adk._records.history import History, Progress, text_of
 from amends.adk._records.keys import REMARKS, STATE_KEYS
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from google.genai import types
 
     from amends._client.client import SagaClient
-    from amends._client.open_saga import OpenSaga
+    from amends._client.client_driven.open_saga import OpenSaga
     from amends.adk._caller_state.snapshot import Given
 
 

@@ -31,7 +31,7 @@ from google.adk.tools.base_tool import BaseTool
 from google.adk.tools.exit_loop_tool import exit_loop
 from google.genai import types
 
-from amends._shared.versions import warn_if_untested
+from amends._support.versions import warn_if_untested
 from amends.adk import _internals as adk
 from amends.errors import AmendsError
 

@@ -21,10 +21,10 @@ from google.genai import types
 from pydantic import Field, PrivateAttr, ValidationError
 
 from amends._client.client import SagaClient
+from amends._client.client_driven.open_saga import OpenSaga
+from amends._client.client_driven.step_requests import DeferredStep
 from amends._client.handle import rollback_error
-from amends._client.open_saga import OpenSaga
-from amends._client.step_requests import DeferredStep
-from amends._definition.methods import Call, check_call
+from amends._definition.calls.methods import Call, check_call
 from amends.adk._actions.stage import SagaStage
 from amends.adk._caller_state.snapshot import Given, running_node
 from amends.adk._callers.agent_tool import OuterCall, result_for_schema, written_in_tool

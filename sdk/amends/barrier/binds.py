@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from sqlalchemy import event, exc
 from sqlalchemy.orm import Session
 
-from amends._shared import engine_events
+from amends._support import engine_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable

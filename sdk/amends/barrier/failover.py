@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared import engine_events
 from amends._storage.barrier.errors import READ_ONLY_TRANSACTION, sqlstate_of
+from amends._support import engine_events
 from amends.participant.context import current_step_or_none
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ import grpc
 import typer
 
 import amends
-from amends._client.transport import Outage, Request, Response
+from amends._client.rpc.transport import Outage, Request, Response
 from amends._connection.channel import check_target
 from amends._connection.credentials import Credentials
 from amends._operator.connection import CALL_TIMEOUT_S, RETRIED_REASONS, Connection

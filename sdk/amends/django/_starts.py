@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 from django.db import Error, connections
 
 from amends._client.start_requests import StartOptions
-from amends._definition.methods import Call
+from amends._definition.calls.methods import Call
 from amends._definition.parameters import NO_INPUT
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.databases import TEST_ONLY_TRANSACTION

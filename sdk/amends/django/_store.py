@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgiref.sync import sync_to_async
 from django.db import Error, InterfaceError, OperationalError, connections
 
-from amends._shared import django_pools
-from amends._shared.sql_text import STATEMENT_START, WRITE, django_statement_text
 from amends._storage.barrier.errors import (
     BarrierUseError,
     UndecidedError,
@@ -20,6 +18,8 @@ from amends._storage.barrier.errors import (
     unreachable,
 )
 from amends._storage.barrier.store import Store
+from amends._support import django_pools
+from amends._support.sql_text import STATEMENT_START, WRITE, django_statement_text
 from amends.django._transactions import CREATE_TABLES, Transaction, execute
 from amends.participant._dispatch.concurrency import run_to_completion
 

@@ -11,7 +11,7 @@ from typing import Any, TypedDict, cast
 
 import httpx
 
-from amends._client.effect import SagaEffect
+from amends._client.client_driven.effect import SagaEffect
 
 KEY_HEADER = "Idempotency-Key"
 DEADLINE_HEADER = "Request-Timeout-Ms"

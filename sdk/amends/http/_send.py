@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 import httpx
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from amends._client.effect import watch_of
+from amends._client.client_driven.effect import watch_of
 from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE, UNKNOWN_ATTEMPTS
 from amends.http import _exchange
 from amends.http._libraries import AsyncClientLike, ClientLike, classes, library_of
@@ -33,7 +33,7 @@ from amends.participant.context import Direction, StepContext, current_step
 from amends.participant.errors import NotDone, NotInStep, Rejected, TryLater, WiringFault
 
 if TYPE_CHECKING:
-    from amends._client.effect import SagaEffect
+    from amends._client.client_driven.effect import SagaEffect
 
 REPLY_SHARE = 0.1
 """The part of the remaining time that is kept for the reply to the coordinator, up to `MAX_REPLY_S`."""

@@ -17,7 +17,7 @@ from amends.http._outcomes import HttpOutcomeUnknownError, HttpRejected
 from amends.participant.errors import NotDone, Rejected, TryLater
 
 if TYPE_CHECKING:
-    from amends._client.effect import Watch
+    from amends._client.client_driven.effect import Watch
     from amends.participant.context import CallState
 
 log = logging.getLogger("amends.http")

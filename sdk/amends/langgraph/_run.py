@@ -17,9 +17,9 @@ from langgraph.types import Interrupt, StateSnapshot
 
 from amends._client.arguments import saga_id_text
 from amends._client.client import SagaClient
-from amends._client.effect import describe
-from amends._client.session import is_open
-from amends._definition.methods import Call
+from amends._client.client_driven.effect import describe
+from amends._client.client_driven.session import is_open
+from amends._definition.calls.methods import Call
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,

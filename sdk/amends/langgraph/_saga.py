@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from langchain_core.runnables import ensure_config
 
-from amends._client.attached_saga import AttachedSaga
-from amends._client.known_steps import steps_with_effects
-from amends._client.sync_sagas import SyncAttachedSaga
-from amends._definition.methods import as_call, with_declared
+from amends._client.client_driven.attached_saga import AttachedSaga
+from amends._client.client_driven.known_steps import steps_with_effects
+from amends._client.client_driven.sync_sagas import SyncAttachedSaga
+from amends._definition.calls.methods import as_call, with_declared
 from amends._definition.parameters import NO_INPUT
 from amends._shared.threads import running_loop
 from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
@@ -28,7 +28,7 @@ from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from amends._definition.methods import Call
+    from amends._definition.calls.methods import Call
     from amends.v1.saga_pb2 import Saga
 
 FAILURE_NOTE = "amends_failure"

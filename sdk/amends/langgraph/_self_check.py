@@ -21,7 +21,7 @@ from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.types import CachePolicy, Command, Send, interrupt
 
-from amends._shared.versions import warn_if_untested
+from amends._support.versions import warn_if_untested
 from amends.langgraph import _internals as lg
 from amends.langgraph._thread import GraphRunError
 

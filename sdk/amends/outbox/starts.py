@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from amends._client.start_requests import StartOptions
-from amends._definition.methods import Call
+from amends._definition.calls.methods import Call
 from amends._definition.parameters import NO_INPUT
 from amends._storage.outbox.starts import start_row
 from amends.outbox.publishing import add_row

@@ -22,12 +22,12 @@ from sqlalchemy import BigInteger, Connection, bindparam, event, func, select
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session
 
-from amends._shared import engine_events
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.databases import OUTBOX_AUTOCOMMIT, OUTBOX_OUTER_COMMIT
 from amends._storage.barrier.errors import UNDEFINED_TABLE, sqlstate_of
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.store import wake_relays
+from amends._support import engine_events
 from amends.barrier import binds
 from amends.barrier.failover import NEEDS_PRIMARY
 from amends.outbox.tables import OUTBOX, RELAY

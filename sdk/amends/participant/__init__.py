@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from amends.participant._dispatch.aio_server import StepInterceptor
-from amends.participant._dispatch.functions import service_handler
-from amends.participant._dispatch.sync_server import SyncStepInterceptor
+from amends.participant._dispatch.python_steps.handlers import service_handler
+from amends.participant._dispatch.servers.aio_server import StepInterceptor
+from amends.participant._dispatch.servers.sync_server import SyncStepInterceptor
 from amends.participant.callers import RequireCaller, SyncRequireCaller
 from amends.participant.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
 from amends.participant.errors import (

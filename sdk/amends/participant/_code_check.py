@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import grpc
 
 from amends._connection.channel import require_response
-from amends._definition.descriptors import descriptor_of, descriptor_set
+from amends._definition.declared.waits import declaring_sagas
+from amends._definition.protos.descriptors import descriptor_of, descriptor_set
 from amends._definition.saga import declared_outputs
-from amends._definition.waits import declaring_sagas
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.steps import INCOMPATIBLE_CODE
 from amends._shared.formats import cut

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from amends.participant import _arguments as arguments
-from amends.participant._dispatch.error_masking import behaviour_of, replace_behaviour
+from amends.participant._dispatch.servers.error_masking import behaviour_of, replace_behaviour
 from amends.participant.errors import InvalidParticipantError
 
 if TYPE_CHECKING:
-    from amends.participant._dispatch.error_masking import Context, Continuation, Handler
+    from amends.participant._dispatch.servers.error_masking import Context, Continuation, Handler
 
 _DENIED = (grpc.StatusCode.PERMISSION_DENIED, "this participant does not accept the caller's client certificate")
 

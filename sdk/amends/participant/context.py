@@ -14,7 +14,7 @@ from enum import StrEnum
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, TypeVar, cast
 
-from amends._definition.proto_files import method_messages
+from amends._definition.protos.proto_files import method_messages
 from amends._shared import headers
 from amends._shared.current_step import step_variable
 from amends._shared.headers import (

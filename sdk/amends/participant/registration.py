@@ -33,8 +33,8 @@ from amends._shared.tracing import untraced
 from amends.errors import CredentialsError
 from amends.participant import _arguments as arguments
 from amends.participant._code_check import log_incompatibilities
-from amends.participant._dispatch.exception_reports import DEV_INSTANCES
-from amends.participant._dispatch.functions import NEEDS_WORKER
+from amends.participant._dispatch.errors.exception_reports import DEV_INSTANCES
+from amends.participant._dispatch.python_steps.handlers import NEEDS_WORKER
 from amends.participant._dispatch.services import files_of, read_servicer, saga_functions_of
 from amends.participant._wire import CHECKED_SUFFIX, error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import pluggy
 
     from amends.testing._matrix.matrix import AnyMatrix, MatrixCase
-    from amends.testing._matrix.selection import Selection
+    from amends.testing._matrix.planning.selection import Selection
 
 FIXTURE = "fault_case"
 MARK = "fault_matrix"
@@ -80,7 +80,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         return
 
     from amends.testing._matrix.matrix import MatrixCase
-    from amends.testing._matrix.selection import Selection
+    from amends.testing._matrix.planning.selection import Selection
 
     test = metafunc.function.__name__
     if FIXTURE not in metafunc.fixturenames:
@@ -138,7 +138,7 @@ def _show_progress(matrix: AnyMatrix, config: pytest.Config) -> None:
 def _named_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int, *, postpone: bool) -> Iterator[MatrixCase]:
     """Yield a case for each name. With `postpone`, its test looks it up, because the world needs the fixtures."""
     from amends.testing._matrix.matrix import MatrixCase
-    from amends.testing._matrix.selection import LATE_DISCOVERY
+    from amends.testing._matrix.planning.selection import LATE_DISCOVERY
 
     for matrix in matrices:
         prefix = f"{matrix.saga.name}/"
@@ -174,7 +174,7 @@ def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
 
 
 def _selection_of(mark: pytest.Mark, test: str) -> Selection:
-    from amends.testing._matrix.selection import Selection
+    from amends.testing._matrix.planning.selection import Selection
 
     if "sample" in mark.kwargs and "every" in mark.kwargs:
         raise pytest.UsageError(f"{test}: {MARK} takes either sample= or every=, got {', '.join(mark.kwargs)}")
@@ -201,7 +201,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, pluggy.Re
         yield
         return
 
-    from amends.testing._matrix.selection import LateCases
+    from amends.testing._matrix.planning.selection import LateCases
 
     case.replay = _replay_command(pyfuncitem)
     case.was_run = False

@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from amends._shared.inputs import clean
-from amends._shared.modules import is_existing_file, is_path, module_name, split_reference
+from amends._support.modules import is_existing_file, is_path, module_name, split_reference
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
 from amends.testing._matrix.cases import baseline_of
 from amends.testing._matrix.matrix import NOT_RESET, AnyMatrix, is_matrix
+from amends.testing._matrix.planning.selection import Selection
 from amends.testing._matrix.report import error_result, warning_lines
-from amends.testing._matrix.selection import Selection
 from amends.testing._matrix.summary import FailedCase, ProgressLines, accepted_lines, failed_case, finding_lines
 
 if TYPE_CHECKING:

@@ -9,7 +9,8 @@ from functools import cache
 import pytest
 from msgspec import structs
 
-from amends._shared import child_sagas, saga_functions
+from amends._shared import saga_functions
+from amends._shared.definitions import child_sagas
 from amends_coordinator.core import children
 from amends_coordinator.core.command_rules import decide_command
 from amends_coordinator.core.commands import (

@@ -10,7 +10,7 @@ from google.adk.sessions import InMemorySessionService
 from google.genai import types
 
 from amends import ClientClosedError, SagaClient
-from amends._client.transport import Transport
+from amends._client.rpc.transport import Transport
 
 CONFIRMATION = "adk_request_confirmation"
 ADK_WARNINGS = r".*(Agent is deprecated|`plugins` argument is deprecated|\[EXPERIMENTAL\])"

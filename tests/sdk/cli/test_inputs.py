@@ -20,8 +20,8 @@ from amends._operator.errors import CommandError
 from amends._operator.payloads import pack_payload
 from amends._shared.formats import duration
 from amends._shared.inputs import parse_seconds, parse_toml
-from amends._shared.modules import split_reference
 from amends._shared.tls.files import watch_tls
+from amends._support.modules import split_reference
 from amends.cli.app import app
 from amends.cli.commands import key
 from amends.testing import runner

@@ -114,7 +114,7 @@ def test_wait_reports_a_blocked_step_once(api: SagaApi, runner: CliRunner, monke
     saga.intents.add(step="ship", state=Intent.STATE_PENDING, last_error="nobody serves it", attempt_count=6)
     api.sagas[saga.saga_id] = saga
     api.waits_before_end = 5
-    monkeypatch.setattr("amends._client.notices.FIRST_CHECK_S", 0.01)
+    monkeypatch.setattr("amends._client.rpc.notices.FIRST_CHECK_S", 0.01)
     command = ["saga", "start", "order", "--id", saga.saga_id, "--input", ORDER, "--wait", "--coordinator", api.address]
     done = runner.invoke(app, command)
     assert done.exit_code == 0

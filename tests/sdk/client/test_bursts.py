@@ -9,8 +9,8 @@ from google.protobuf.any_pb2 import Any
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
-from amends._client.send_window import SendWindow
-from amends._client.transport import Timeouts, Transport
+from amends._client.rpc.send_window import SendWindow
+from amends._client.rpc.transport import Timeouts, Transport
 from amends._shared import headers
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.saga_service_pb2 import GetSagaRequest

@@ -6,7 +6,7 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from amends._client.transport import Timeouts, Transport
+from amends._client.rpc.transport import Timeouts, Transport
 from amends.errors import CoordinatorUnavailableError
 from amends.testing import Rehearsal, run
 

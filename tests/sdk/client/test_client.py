@@ -46,7 +46,7 @@ from amends import (
     WaitTimeoutError,
     WrongMessageError,
 )
-from amends._client import notices
+from amends._client.rpc import notices
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
 from tests.support.client.batching import BatchingClient, FakeStartService, UnaryClient

@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, ParticipantServer, SagaClient
-from amends._client.notices import Notices
-from amends._client.transport import BUSY_LIMIT_S, Outage
+from amends._client.rpc.notices import Notices
+from amends._client.rpc.transport import BUSY_LIMIT_S, Outage
 from amends._connection import failover
 from amends._operator import bulk
 from amends._operator.errors import CommandError

@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 
 from amends import Committed, CoordinatorError, CoordinatorUnavailableError, SagaClient, SyncSagaClient
-from amends._client.transport import Timeouts, Transport
+from amends._client.rpc.transport import Timeouts, Transport
 from amends.v1.saga_pb2 import Saga
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.client.coordinator import Refusal, serving

@@ -19,7 +19,7 @@ from amends import (
     StepRejected,
     WaitTimeoutError,
 )
-from amends._client.transport import Transport
+from amends._client.rpc.transport import Transport
 from amends.v1.saga_pb2 import RESOLUTION_DID_NOT_HAPPEN
 from amends.v1.saga_pb2 import Saga as SagaMessage
 from amends.v1.saga_service_pb2 import WaitSagaRequest

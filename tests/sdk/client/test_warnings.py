@@ -9,8 +9,8 @@ from datetime import timedelta
 import grpc
 import pytest
 
-from amends._client import notices
-from amends._client.notices import Notices, blocked_message
+from amends._client.rpc import notices
+from amends._client.rpc.notices import Notices, blocked_message
 from amends.errors import CoordinatorUnavailableError
 from amends.v1 import saga_pb2
 from tests.support.waiting import eventually

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.descriptor_pb2 import ServiceDescriptorProto
 
-from amends._definition.descriptors import unknown_methods
+from amends._definition.protos.descriptors import unknown_methods
 from amends.v1 import annotations_pb2
 
 pytestmark = pytest.mark.unit

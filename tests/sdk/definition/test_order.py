@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from amends import DefinitionError, Saga, Step
-from amends._definition.steps import StepKind
+from amends._definition.declared.steps import StepKind
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.client.travel import Charge, Issue, Mail, Quote, Refund

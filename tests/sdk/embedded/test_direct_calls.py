@@ -25,7 +25,7 @@ from amends import (
     TryLater,
     current_step,
 )
-from amends._client.transport import Timeouts
+from amends._client.rpc.transport import Timeouts
 from amends._embedded.direct import DirectCalls
 from amends._embedded.node import Node
 from amends.errors import CoordinatorError

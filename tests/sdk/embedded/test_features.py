@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 import amends
 from amends import Committed, Compensated, Saga, SagaClient, Service, SyncSagaClient, barrier, outbox
-from amends._client.notices import Notices
+from amends._client.rpc.notices import Notices
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app

@@ -6,7 +6,7 @@ import pytest
 
 from amends import Rejected, Service
 from amends._shared.catalogue.emitting import Collector, current_collector
-from amends.participant._dispatch.user_functions import action_of
+from amends.participant._dispatch.python_steps.user_functions import action_of
 from tests.sdk.functions.lossy_server import HALF_A_BODY, OK, close, reset, serving, stall, status
 from tests.sdk.functions.shop import Item
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from amends import Rejected, RunningSaga, Service, method
-from amends._definition.step_names import default_name
-from amends.participant._runs.replay import replay
+from amends._definition.declared.step_names import default_name
+from amends.participant._saga_functions.replay import replay
 from amends.testing import Rehearsal
 from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

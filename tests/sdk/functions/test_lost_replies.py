@@ -132,7 +132,9 @@ def _without_proxy(monkeypatch):
 def warned(monkeypatch):
     """Collect the warnings of a step that runs outside a saga."""
     texts = []
-    monkeypatch.setattr("amends.participant._dispatch.user_functions.emit", lambda text, **_: texts.append(text))
+    monkeypatch.setattr(
+        "amends.participant._dispatch.python_steps.user_functions.emit", lambda text, **_: texts.append(text)
+    )
     return texts
 
 

@@ -9,7 +9,7 @@ import pytest
 from amends import Committed, Rejected, RunningSaga, Signal, StepFailed
 from amends._operator.functions import function_notes
 from amends._shared.catalogue.emitting import emit
-from amends.participant._runs import worker
+from amends.participant._saga_functions import worker
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of
 from tests.support.virtual_time import on_virtual_time
 

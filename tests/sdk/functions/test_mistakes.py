@@ -17,8 +17,8 @@ from amends import (
     Saga,
     SyncRunningSaga,
 )
-from amends._client.step_requests import CallOptions
-from amends.participant._runs.replay import replay
+from amends._client.client_driven.step_requests import CallOptions
+from amends.participant._saga_functions.replay import replay
 from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.sdk.functions.shop import MINUTE, Event, Item, now_s

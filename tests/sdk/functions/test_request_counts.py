@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from amends import Committed, Compensated, RunningSaga, Signal, TryLater
-from amends._client.transport import Transport
+from amends._client.rpc.transport import Transport
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2 import EndRunRequest, ExecuteStepRequest, GetSagaHistoryRequest, KeepSagaAliveRequest
@@ -191,7 +191,7 @@ async def test_function_sees_each_call_and_compensation_end_without_delay(shop):
 @pytest.mark.usefixtures("_on_each_node")
 @on_virtual_time
 async def test_abort_ends_a_run_whose_calls_all_wait_for_the_shared_poll(shop, monkeypatch):
-    monkeypatch.setattr("amends.participant._runs.calls.DIRECT_POLLS", 0)
+    monkeypatch.setattr("amends.participant._saga_functions.runs.calls.DIRECT_POLLS", 0)
     run_ends_s = []
 
     @shop.saga()

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from amends import DefinitionError, Rejected, Retry, RunningSaga, Saga, Service, TryLater, WiringFault
 from amends._operator.errors import CommandError
 from amends._operator.payloads import pack_payload
-from amends.participant._dispatch.user_functions import action_of
+from amends.participant._dispatch.python_steps.user_functions import action_of
 from tests.sdk.functions.shop import Item, Shop
 from tests.support.virtual_time import on_virtual_time
 

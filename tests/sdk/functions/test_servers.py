@@ -19,7 +19,7 @@ from amends import (
     embedded,
     embedded_sync,
 )
-from amends._client.transport import Transport
+from amends._client.rpc.transport import Transport
 from amends_coordinator.engine import commands
 from tests.sdk.functions.shop import Event, Item
 from tests.support.scenarios.coordinator import in_process_coordinator

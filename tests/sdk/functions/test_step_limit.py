@@ -4,7 +4,7 @@ import pytest
 
 from amends import Committed, RunningSaga, SyncRunningSaga
 from amends._shared import saga_functions
-from amends.participant._runs import run
+from amends.participant._saga_functions.runs import run
 from amends_coordinator.core.model import client
 from tests.sdk.functions.shop import MINUTE, Item, at
 from tests.support.virtual_time import on_virtual_time

@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from amends import RunningSaga, StepRejected
-from amends.participant._dispatch.exception_chains import exception_chain
+from amends.participant._dispatch.errors.exception_chains import exception_chain
 from tests.sdk.functions.lossy_server import close, serving
 from tests.sdk.functions.lost_requests import PaymentError, outcome_of
 from tests.sdk.functions.shop import Item, Shop

@@ -10,7 +10,7 @@ import pytest
 import requests
 import stripe
 
-from amends.participant._dispatch.lost_replies import ambiguous_cause
+from amends.participant._dispatch.errors.lost_replies import ambiguous_cause
 from tests.sdk.functions.lossy_server import close, serving, status
 from tests.sdk.functions.lost_requests import (
     HTTP_LOSSES,

@@ -27,7 +27,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import amends.django
 from amends import Rejected, Service, StepRejected, TryLater, barrier
 from amends._inference.database_writes import DatabaseWrites
-from amends._shared.sql_text import django_statement_text
+from amends._support.sql_text import django_statement_text
 from amends.http import HttpOutcomeUnknownError, HttpRejected, _writes
 from amends.testing import Rehearsal, run
 from tests.sdk.http.steps import INSERT, Stay, count, request

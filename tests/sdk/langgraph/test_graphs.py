@@ -18,7 +18,7 @@ from langgraph.prebuilt import ToolNode, create_react_agent
 from langgraph.types import CachePolicy, Command, Send, interrupt
 
 from amends import CoordinatorUnavailableError, Retry, StepNameInUseError, StepRejected
-from amends._client.driven_saga import DrivenSaga
+from amends._client.client_driven.driven_saga import DrivenSaga
 from amends.langgraph import GraphRunError, current_saga, current_sync_saga
 from tests.sdk.langgraph.nodes import RETRY, State, asks, buy, buys, fails, model, order
 from tests.support.client.orders import Item, drop, take

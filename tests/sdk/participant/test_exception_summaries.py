@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from amends import InvalidParticipantError, Rejected, StepInterceptor
-from amends.participant._dispatch.exception_summaries import origin_text
+from amends.participant._dispatch.errors.exception_summaries import origin_text
 from tests.sdk.participant.plain_client import answer_of
 from tests.support.participant.calls import RESERVE
 

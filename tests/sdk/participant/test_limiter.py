@@ -7,7 +7,7 @@ import pytest
 
 from amends._definition.options import Limit
 from amends.participant import _wire as wire
-from amends.participant._dispatch.limiter import MAX_WAIT_S, RATE_MARGIN, Limiter, LimitReachedError
+from amends.participant._dispatch.limits.limiter import MAX_WAIT_S, RATE_MARGIN, Limiter, LimitReachedError
 from amends.participant.context import Direction
 from amends.testing import VirtualLoop
 

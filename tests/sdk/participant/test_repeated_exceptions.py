@@ -9,8 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from amends import current_step
-from amends.participant._dispatch import exception_reports
-from amends.participant._dispatch.exception_reports import LINES_PER_MINUTE, TRACEBACK_INTERVAL_S, ExceptionReporter
+from amends.participant._dispatch.errors import exception_reports
+from amends.participant._dispatch.errors.exception_reports import (
+    LINES_PER_MINUTE,
+    TRACEBACK_INTERVAL_S,
+    ExceptionReporter,
+)
 from shop.inventory.v1.inventory_pb2 import ReserveResponse
 from tests.sdk.participant.plain_client import reserve, serving
 from tests.support.participant.calls import as_step

@@ -15,7 +15,7 @@ import pytest
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped] # ships no types
 
 from amends import CannotListenError, InvalidParticipantError, NotStartedError, ParticipantServer
-from amends.participant._dispatch import draining
+from amends.participant._dispatch.servers import draining
 from amends_coordinator.calls.channels import PING
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub

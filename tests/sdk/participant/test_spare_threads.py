@@ -8,8 +8,8 @@ import pytest
 
 from amends._definition.options import Limit
 from amends._shared.saga_functions import LAUNCH_STEP
-from amends.participant._dispatch import limiter as limiter_module
-from amends.participant._dispatch.limiter import WARN_AFTER_S, Limiter, LimitReachedError
+from amends.participant._dispatch.limits import limiter as limiter_module
+from amends.participant._dispatch.limits.limiter import WARN_AFTER_S, Limiter, LimitReachedError
 from amends.participant.context import Direction
 
 pytestmark = pytest.mark.unit

@@ -13,7 +13,7 @@ import pytest
 
 import amends
 from amends import ParticipantServer, Saga, Service, SyncStepInterceptor
-from amends.participant._dispatch import watchdog
+from amends.participant._dispatch.limits import watchdog
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub, add_InventoryServiceServicer_to_server
 from tests.support.participant.calls import NO_COORDINATOR, RESERVE, Inventory, SyncInventory, as_step

@@ -12,9 +12,9 @@ import grpc.aio
 import pytest
 
 from amends import Rejected, TryLater, current_step
-from amends.participant._dispatch.aio_server import ServedCalls
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
-from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
+from amends.participant._dispatch.servers.aio_server import ServedCalls
+from amends.participant._dispatch.servers.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.services import read_servicer
 from amends.participant._dispatch.step_calls import StepCalls
 from amends.testing._runtime.participants import Participant

@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from amends import CoordinatorUnavailableError
-from amends._client.transport import Transport
+from amends._client.rpc.transport import Transport
 from amends.testing import Rehearsal
 from tests.support.client.orders import Store
 from tests.support.virtual_time import on_virtual_time

@@ -12,7 +12,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from amends import CompensationFailurePolicy
-from amends._definition.steps import StepKind
+from amends._definition.declared.steps import StepKind
 from amends.v1 import saga_pb2
 
 if TYPE_CHECKING:

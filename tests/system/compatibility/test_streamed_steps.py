@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from amends._client.starts import StartStream
+from amends._client.rpc.starts import StartStream
 from tests.support.api.streamed import Traffic
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.release import python_path

@@ -13,9 +13,10 @@ from uuid import UUID
 import pytest
 
 from amends import RunningSaga, current_step
-from amends.participant._runs import blocks, savepoints
-from amends.participant._runs.run import Run
-from amends.participant._runs.steps import AskedWait
+from amends.participant._saga_functions.api import savepoints
+from amends.participant._saga_functions.runs import blocks
+from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.steps import AskedWait
 from amends_coordinator.core import given_up, guards
 from amends_coordinator.core.functions import tries
 from amends_coordinator.core.settle import action_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends.participant._dispatch import declared_barriers
+from amends.participant._dispatch.python_steps import declared_barriers
 from amends_coordinator.core import children, decide, flow, guards, restore
 from amends_coordinator.engine.execution import requests
 from tests.support.generated.scenario import HANDLER, NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step

@@ -29,12 +29,15 @@ SETTINGS = {"idle_unload_s": HOUR.total_seconds()}
 PATIENCE_S = 600
 """A crowd starts within one instant of virtual time, which can take minutes of real time on a busy machine."""
 
+SAGA_FUNCTION_PACKAGES = ("amends.participant._saga_functions.", "amends.participant._runs.")
+"""Releases up to 0.9.0 use the second name."""
+
 
 def rehearse(program):
     with ExitStack() as patches:
         # An outcome that comes between two long polls is late by the rest of that pause, which could decide a race.
         for name, module in list(sys.modules.items()):
-            if name.startswith("amends.participant._runs.") and hasattr(module, "POLL_PAUSE_S"):
+            if name.startswith(SAGA_FUNCTION_PACKAGES) and hasattr(module, "POLL_PAUSE_S"):
                 patches.enter_context(patch.object(module, "POLL_PAUSE_S", MARGIN_S / 20))
         # A release that drew one more random number would otherwise give every later retry another jitter.
         patches.enter_context(patch.object(RehearsedClock, "fraction", lambda _: 0.5))

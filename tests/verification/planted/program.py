@@ -18,8 +18,8 @@ from operator import itemgetter
 
 from amends._shared.saga_functions import HISTORY_MISMATCH
 from amends.testing import FaultCase, FaultMatrix, Result
-from amends.testing._matrix.client_driven import ANOTHER_SAGA
-from amends.testing._matrix.outcomes import FALSE_ABSENCE, FALSE_REJECTION
+from amends.testing._matrix.checks.outcomes import FALSE_ABSENCE, FALSE_REJECTION
+from amends.testing._matrix.running.client_driven import ANOTHER_SAGA
 from amends.testing._matrix.webhooks import LOST_EVENT
 from amends.testing.runner import prepare_process
 from tests.verification.planted.catalogue import BUGS, SUBJECTS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends.testing._matrix.point_faults import PointFault
+from amends.testing._matrix.injection.point_faults import PointFault
 from tests.verification.planted import error_paths as office
 from tests.verification.planted.catalogue import BUGS
 from tests.verification.planted.error_paths import matrix_of

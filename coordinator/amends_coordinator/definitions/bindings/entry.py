@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from amends._shared.definitions.step_forms import Form, form_of, time_source
 from amends._shared.payloads.marks import marks_of
 from amends._shared.payloads.reading import read_path
 from amends._shared.payloads.rules import (
@@ -21,7 +22,6 @@ from amends._shared.payloads.rules import (
     payload_form,
     value_field,
 )
-from amends._shared.step_forms import Form, form_of, time_source
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.bindings.flow import as_binding

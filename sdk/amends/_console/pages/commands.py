@@ -14,9 +14,9 @@ from amends._operator.errors import CommandError
 from amends._operator.filters import read_enum
 from amends._operator.json_input import load_json
 from amends._operator.payloads import pack_payload, pack_response, pool_of
+from amends._shared.definitions.step_forms import Form, form_of
+from amends._shared.definitions.waits import answer_fields
 from amends._shared.payloads.rules import BOX, payload_form
-from amends._shared.step_forms import Form, form_of
-from amends._shared.waits import answer_fields
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, MarkSagaCheckedRequest, ResolveDeadLetterRequest
 from amends.v1.saga_pb2 import DeadLetter, Resolution

@@ -29,11 +29,11 @@ from amends._operator.labels import awaits_child
 from amends._operator.payloads import SagaEncoder
 from amends._operator.summary import Row, Summary, excerpt, has_failed, summarize
 from amends._operator.timeline import Timeline, timeline
-from amends._shared.child_sagas import child_calls
+from amends._shared.definitions.child_sagas import child_calls
+from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.formats import trace_id_of
 from amends._shared.inputs import clean
 from amends._shared.saga_functions import LAUNCH_STEP, signal_of
-from amends._shared.step_forms import Form, form_of
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, RerunSagaRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition

@@ -14,7 +14,7 @@ from amends._definition.payloads.codec import Codec
 from amends._definition.payloads.derive import DERIVED_NAME
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.declarations import UNCHECKED_CONSTRAINT, UNMASKED_FIELD
-from amends._shared.optional_classes import is_any_of
+from amends._support.optional_classes import is_any_of
 
 _FIELD = "pydantic.fields.FieldInfo"
 _VALIDATED_TYPES = ("EmailStr", "FutureDate", "FutureDatetime", "PastDate", "PastDatetime")

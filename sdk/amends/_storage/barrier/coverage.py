@@ -9,10 +9,10 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from amends._shared import engine_events
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.databases import WRITE_OUTSIDE_BARRIER
-from amends._shared.sql_text import django_statement_text, is_commit, is_write
+from amends._support import engine_events
+from amends._support.sql_text import django_statement_text, is_commit, is_write
 from amends.participant._dispatch import django_connections
 from amends.participant.context import CallState, current_step_or_none
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from amends._definition.proto_files import method_aliases, method_messages
+from amends._definition.protos.proto_files import method_aliases, method_messages
 from amends._shared import headers
 from amends._shared.request_hashes import encodings_of, request_hash
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from amends._client.client import SagaClient
-    from amends._client.outboxes import Outboxes
+    from amends._client.rpc.outboxes import Outboxes
     from amends._client.sync_client import SyncSagaClient
     from amends._storage.outbox.event import Publisher
     from amends._storage.outbox.store import RelayDatabase

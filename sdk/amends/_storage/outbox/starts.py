@@ -13,7 +13,7 @@ from amends._client.client import SagaClient
 from amends._client.start_requests import StoredStart, saga_and_input, start_request
 from amends._definition.options import check_identifier
 from amends._definition.saga import Saga, has_locks
-from amends._shared.locks import lock_values
+from amends._shared.definitions.locks import lock_values
 from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
 from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
 from amends._storage.outbox.publishers import AsyncPublisher

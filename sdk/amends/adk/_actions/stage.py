@@ -17,8 +17,8 @@ from google.adk.tools.tool_confirmation import ToolConfirmation
 from google.genai import types
 from pydantic import Field
 
+from amends._client.client_driven.step_requests import DeferOptions
 from amends._client.handle import action_intent, unpack
-from amends._client.step_requests import DeferOptions
 from amends._definition.payloads import from_message
 from amends.adk._actions.approvals import check_unedited
 from amends.adk._internals import CALL_ID_PREFIX, CONFIRMATION, ORIGINAL_CALL, TOOL_CONFIRMATION
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.protobuf.message import Message
 
-    from amends._client.open_saga import OpenSaga
-    from amends._definition.methods import MethodLike
+    from amends._client.client_driven.open_saga import OpenSaga
+    from amends._definition.calls.methods import MethodLike
 
 _Changes = list[tuple[object, object]]
 """The old and the new value of each difference between two requests."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from google.adk.tools.tool_context import ToolContext
     from google.protobuf.message import Message
 
-    from amends._definition.methods import MethodLike
+    from amends._definition.calls.methods import MethodLike
 
 
 def saga_tool(

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from google.adk.events import Event
 
     from amends._client.client import SagaClient
-    from amends._client.open_saga import OpenSaga
+    from amends._client.client_driven.open_saga import OpenSaga
 
 _REPLAYED = "ADK ran the call of its AgentTool again"
 _PHASES: dict[type, str] = {Committed: "after_commit", Compensated: "after_rollback"}

@@ -17,7 +17,7 @@ from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
 from google.adk.workflow import Workflow
 
-from amends._client.effect import CLEANUP_TIMEOUT_S
+from amends._client.client_driven.effect import CLEANUP_TIMEOUT_S
 from amends.adk._caller_state.snapshot import Given, node_of, nodes_above
 from amends.adk._callers.agent_groups import Groups
 from amends.adk._callers.next_item import NextItem
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.events import Event
 
-    from amends._client.open_saga import OpenSaga
+    from amends._client.client_driven.open_saga import OpenSaga
 
 
 def tool_above(node: Context | None) -> Context | None:

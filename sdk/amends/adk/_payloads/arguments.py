@@ -12,9 +12,9 @@ from google.protobuf.message import Message
 from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
-from amends._definition.descriptors import descriptor_of
 from amends._definition.payloads import codec_of, from_message, message_class, to_message
 from amends._definition.payloads.pydantic_classes import reads_others, without_input
+from amends._definition.protos.descriptors import descriptor_of
 from amends._inference.validator_errors import HIDDEN, without_values
 from amends._shared.payloads.rules import holds_marked
 from amends.adk._payloads.protobuf import Json, message_schema

@@ -8,7 +8,7 @@ from google.protobuf import descriptor_pool, json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from amends._definition.descriptors import descriptor_of
+from amends._definition.protos.descriptors import descriptor_of
 from amends._shared.payloads.rules import is_repeated
 
 if TYPE_CHECKING:

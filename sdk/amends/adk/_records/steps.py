@@ -18,12 +18,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from amends._client.arguments import pack
+from amends._client.client_driven.step_requests import CallOptions
 from amends._client.handle import unpack
-from amends._client.step_requests import CallOptions
-from amends._definition.descriptors import step_options
-from amends._definition.functions import FunctionStep
-from amends._definition.methods import with_declared
+from amends._definition.calls.methods import with_declared
+from amends._definition.decorators.python_steps import FunctionStep
 from amends._definition.payloads import require_class
+from amends._definition.protos.descriptors import step_options
 from amends._shared.payloads.marks import attach, detach, table_in_any
 from amends.adk._payloads.arguments import Arguments
 from amends.adk._payloads.protobuf import leaves
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from amends._client.open_saga import OpenSaga
-    from amends._definition.methods import MethodLike
+    from amends._client.client_driven.open_saga import OpenSaga
+    from amends._definition.calls.methods import MethodLike
 
 _NAME = re.compile(r"(?P<tool>.+)_(?P<value>[a-z2-7]{8})(?P<written>[a-z2-7]{8})(?P<call>[st][a-z2-7]{6})")
 _VALUE_PART = slice(-23, -15)

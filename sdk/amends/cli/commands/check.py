@@ -17,11 +17,16 @@ from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
 from amends._shared.catalogue.emitting import is_accepted
 from amends._shared.catalogue.entries.definitions import REPLAY_CANCELS_CALL
-from amends._shared.child_sagas import CHILDREN_LIMIT_BYTES, REGISTRATION_LIMIT_BYTES, child_calls, is_reference
+from amends._shared.definitions.child_sagas import (
+    CHILDREN_LIMIT_BYTES,
+    REGISTRATION_LIMIT_BYTES,
+    child_calls,
+    is_reference,
+)
 from amends._shared.formats import some_of
 from amends._shared.inputs import clean
-from amends._shared.missing_responses import condition_warnings
 from amends._shared.saga_functions import LAUNCH_STEP
+from amends._support.missing_responses import condition_warnings
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, described_types
 from amends.cli.commands.replays import launch_methods, replay_sagas
 from amends.cli.commands.targets import Candidate, candidates, holds_json
@@ -33,7 +38,7 @@ from amends.errors import CoordinatorError, DefinitionError
 from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, finding_lines
 from amends.participant._dispatch.services import descriptors_of, saga_functions_of
 from amends.participant._dry_import import dry_import
-from amends.participant._runs.replay import CANCELS_PENDING_STEP
+from amends.participant._saga_functions.replay import CANCELS_PENDING_STEP
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 

@@ -16,7 +16,7 @@ from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.definitions import UNBUILT_CHILD_INPUT
-from amends._shared.child_sagas import DEAD_LETTER_PREFIX
+from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.formats import LONGEST_NAME, cut, instant
 from amends.cli.commands.check import Targets, checked_definition, checked_together
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, definition_json, described_types

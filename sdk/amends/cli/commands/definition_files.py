@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from amends._operator.errors import USAGE, CommandError
 from amends._operator.json_input import load_json, parse_json
 from amends._operator.payloads import pool_of
-from amends._shared.child_sagas import child_calls
+from amends._shared.definitions.child_sagas import child_calls
 from amends.cli.commands.generate import proto_name, run_protoc
 from amends.cli.options import user_path
 from amends.v1.saga_definition_pb2 import SagaDefinition

@@ -20,7 +20,7 @@ from typing import Annotated
 import typer
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from amends._definition.descriptors import unknown_methods
+from amends._definition.protos.descriptors import unknown_methods
 from amends._operator.errors import CommandError
 from amends.cli.commands.proto_sources import converted_sources
 from amends.cli.options import user_path

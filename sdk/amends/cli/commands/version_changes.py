@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from amends._shared.catalogue.entries.definitions import CHANGED_LOCKS, CHANGED_WAIT
-from amends._shared.child_sagas import descendants
+from amends._shared.definitions.child_sagas import descendants
 from amends._shared.formats import some_of
 from amends.cli.connection import connect
 from amends.errors import PermissionDeniedError

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from amends._client.handle import watch_saga
-from amends._client.transport import Outage
+from amends._client.rpc.transport import Outage
 from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
 from amends._operator.labels import awaits_locks

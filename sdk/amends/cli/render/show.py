@@ -57,8 +57,8 @@ from amends._shared.formats import (
     some_of,
     trace_id_of,
 )
-from amends._shared.polls import is_polling
 from amends._shared.saga_functions import LAUNCH_STEP
+from amends._support.polls import is_polling
 from amends.v1.operator_service_pb2 import AuditEntry
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Resolution, Saga, SagaLock
 

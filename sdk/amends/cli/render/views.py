@@ -30,7 +30,7 @@ from amends._operator.payloads import SagaEncoder, Texts
 from amends._operator.summary import WHOLE_INTENTS, Fold, Loop, Summary, has_failed, summarize
 from amends._operator.timeline import MAX_LANES, timeline
 from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, instant, micros
-from amends._shared.polls import is_polling
+from amends._support.polls import is_polling
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
 from amends.cli.render.show import (

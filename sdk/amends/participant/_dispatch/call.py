@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import DecodeError, Message
 
 from amends._definition.options import Limit
-from amends._definition.proto_files import heartbeat_s, method_messages
+from amends._definition.protos.proto_files import heartbeat_s, method_messages
 from amends._shared import headers
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop

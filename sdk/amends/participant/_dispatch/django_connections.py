@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from amends._inference import database_writes
-from amends._shared import django_pools
+from amends._support import django_pools
 from amends.participant._wire import log
 
 if TYPE_CHECKING:

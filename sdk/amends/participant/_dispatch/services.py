@@ -14,14 +14,14 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
-from amends._definition.descriptors import unknown_methods
-from amends._definition.functions import COMPENSATE, FunctionStep, MethodStep
-from amends._definition.saga_functions import SagaFunction
+from amends._definition.decorators.python_steps import COMPENSATE, FunctionStep, MethodStep
+from amends._definition.decorators.saga_functions import SagaFunction
+from amends._definition.protos.descriptors import unknown_methods
 from amends._definition.services import Service
 from amends._inference import database_writes
 from amends._shared.function_names import write_function_names
 from amends._shared.grpc_handlers import Register, generic_handlers
-from amends.participant._dispatch.functions import ServiceHandler, service_handler, services_in
+from amends.participant._dispatch.python_steps.handlers import ServiceHandler, service_handler, services_in
 from amends.participant.errors import InvalidParticipantError
 
 

@@ -35,7 +35,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import grpc
 
 from amends._inference.database_writes import EarlierAttempts
-from amends._shared import engine_events
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.steps import (
     BLOCKED_EVENT_LOOP,
@@ -45,8 +44,9 @@ from amends._shared.catalogue.entries.steps import (
 )
 from amends._shared.headers import LACKS_RESPONSE, REPLAY, WRAP_RESPONSE
 from amends._shared.saga_functions import LAUNCH_STEP
-from amends._shared.saga_waits import around_saga_wait
 from amends._shared.tracing import ExceptionDetails
+from amends._support import engine_events
+from amends._support.saga_waits import around_saga_wait
 from amends.participant import _arguments as arguments
 from amends.participant import _wire as wire
 from amends.participant._dispatch import django_connections
@@ -58,16 +58,16 @@ from amends.participant._dispatch.concurrency import (
     StillRunningError,
     run_to_completion,
 )
-from amends.participant._dispatch.exception_reports import ExceptionReporter
+from amends.participant._dispatch.errors.exception_reports import ExceptionReporter
+from amends.participant._dispatch.errors.rejection_messages import refusal_message
 from amends.participant._dispatch.handler_contexts import BufferedContext
 from amends.participant._dispatch.late_results import LateResults
-from amends.participant._dispatch.limiter import Limiter, LimitReachedError
+from amends.participant._dispatch.limits.limiter import Limiter, LimitReachedError
+from amends.participant._dispatch.limits.watchdog import Watchdog
 from amends.participant._dispatch.long_steps import LongSteps
-from amends.participant._dispatch.rejection_messages import refusal_message
+from amends.participant._dispatch.python_steps.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.services import source_location
-from amends.participant._dispatch.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.tracing import StepSpan, server_span
-from amends.participant._dispatch.watchdog import Watchdog
 from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
 from amends.participant.context import (
     CURRENT_STEP,

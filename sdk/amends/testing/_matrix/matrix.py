@@ -9,12 +9,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeGuard, TypeVar, cast, overload
 
 from amends._client.start_requests import saga_and_input
-from amends._definition.methods import Call
+from amends._definition.calls.methods import Call
 from amends._definition.parameters import NO_INPUT
 from amends._definition.saga import Saga
 from amends.errors import DefinitionError
 from amends.results import Committed, Compensated, CompensationFailed
-from amends.testing._matrix.case_runner import CaseRunner
 from amends.testing._matrix.cases import (
     COMMITTED,
     COMPENSATED,
@@ -27,19 +26,20 @@ from amends.testing._matrix.cases import (
     baseline_of,
     cases_of,
 )
-from amends.testing._matrix.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
-from amends.testing._matrix.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
-from amends.testing._matrix.discovery import Recorder
-from amends.testing._matrix.family import known_signals, path_in
-from amends.testing._matrix.faults import ACTION, AllRefused
-from amends.testing._matrix.function_cases import FunctionCases
-from amends.testing._matrix.invariants import SUCCEEDED, UNKNOWN
-from amends.testing._matrix.keyed_requests import host_names
-from amends.testing._matrix.late_requests import step_names
-from amends.testing._matrix.paths import Explorer
-from amends.testing._matrix.races import open_world, race_of, run_with_races
+from amends.testing._matrix.checks.family import known_signals, path_in
+from amends.testing._matrix.checks.invariants import SUCCEEDED, UNKNOWN
+from amends.testing._matrix.checks.late_requests import step_names
+from amends.testing._matrix.injection.faults import ACTION, AllRefused
+from amends.testing._matrix.injection.keyed_requests import host_names
+from amends.testing._matrix.planning.discovery import Recorder
+from amends.testing._matrix.planning.function_cases import FunctionCases
+from amends.testing._matrix.planning.paths import Explorer
+from amends.testing._matrix.planning.selection import LATE_DISCOVERY, LateCases, Selection
 from amends.testing._matrix.report import FaultMatrixFailure, Result, error_result, merged, stop_text
-from amends.testing._matrix.selection import LATE_DISCOVERY, LateCases, Selection
+from amends.testing._matrix.running.case_runner import CaseRunner
+from amends.testing._matrix.running.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
+from amends.testing._matrix.running.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
+from amends.testing._matrix.running.races import open_world, race_of, run_with_races
 from amends.testing._matrix.summary import FailedCase, cause_of, failed_case, finding_lines
 from amends.testing._matrix.webhooks import uses_webhook
 from amends.testing._matrix.world import (

@@ -13,13 +13,13 @@ from grpc import StatusCode
 
 from amends._client.client import SagaClient
 from amends._client.loop_thread import Runner
+from amends._client.rpc.transport import Timeouts, Transport
 from amends._client.sync_client import SyncSagaClient
-from amends._client.transport import Timeouts, Transport
 from amends._shared.catalogue.entries.rehearsals import WEBHOOK_ALWAYS_RAISES
 from amends.errors import CoordinatorUnavailableError, DefinitionError
-from amends.participant._dispatch.declared_barriers import is_async
+from amends.participant._dispatch.python_steps.declared_barriers import is_async
 from amends.testing._matrix.cases import SHORT_TIMEOUT_S
-from amends.testing._matrix.faults import Delivery
+from amends.testing._matrix.injection.faults import Delivery
 from amends.testing._matrix.world import in_thread
 from amends.testing._runtime.journal import Noted
 from amends.testing._runtime.virtual_time import handling
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from amends.testing._matrix.environment import Environment
-    from amends.testing._matrix.faults import Controls
-    from amends.testing._matrix.progress import Progress
+    from amends.testing._matrix.injection.faults import Controls
+    from amends.testing._matrix.injection.progress import Progress
 
 Event = TypeVar("Event")
 

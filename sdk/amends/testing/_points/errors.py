@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeAlias, cast
 
-from amends._shared.failure_points import Failure, Point
+from amends._support.failure_points import Failure, Point
 from amends.participant.errors import NotDone
 
 Error: TypeAlias = type[Exception] | Exception

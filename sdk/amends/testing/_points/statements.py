@@ -11,9 +11,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from amends._shared.failure_points import Failure, Point
-from amends._shared.sql_text import STATEMENT_START
 from amends._storage.barrier.coverage import statement_listeners, watch_orms
+from amends._support.failure_points import Failure, Point
+from amends._support.sql_text import STATEMENT_START
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator

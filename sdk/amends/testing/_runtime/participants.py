@@ -14,16 +14,16 @@ from amends._definition.services import Service
 from amends._operator.payloads import dump_json, payload_json
 from amends._shared.catalogue.entries.rehearsals import REFUSED_PARTICIPANT
 from amends._shared.catalogue.kinds import WarningText
-from amends._shared.child_sagas import CHILD_PREFIX
+from amends._shared.definitions.child_sagas import CHILD_PREFIX
 from amends.errors import AmendsError
 from amends.participant._arguments import check_name
-from amends.participant._dispatch.aio_server import ServedCalls
 from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
-from amends.participant._dispatch.error_masking import ErrorMaskingInterceptor
-from amends.participant._dispatch.functions import services_in
+from amends.participant._dispatch.python_steps.handlers import services_in
+from amends.participant._dispatch.servers.aio_server import ServedCalls
+from amends.participant._dispatch.servers.error_masking import ErrorMaskingInterceptor
 from amends.participant._dispatch.services import descriptors_of, read_servicer, saga_functions_of
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._runs.worker import Worker
+from amends.participant._saga_functions.worker import Worker
 from amends.participant.server import add_service, check_interceptors, require_services
 from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.in_process import InProcessServer

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, Unpack
 from amends._shared.threads import SharedPool
 from amends.errors import AmendsError
 from amends.participant._reports import report_hooks
-from amends.participant._runs.branches import current_branches
+from amends.participant._saga_functions.runs.branches import current_branches
 from amends.testing._runtime.blocked_loop import LoopWatch
 from amends.testing._runtime.daemon_pool import DaemonPool
 from amends.testing._runtime.pacing import Call, Pacer, Span, current_call

@@ -15,7 +15,7 @@ from sqlalchemy.orm import sessionmaker
 import amends.django
 from amends import Compensated, DefinitionError, InvalidParticipantError, Retry, Saga, Service, barrier, current_step
 from amends.participant import service_handler
-from amends.participant._dispatch import stored_responses
+from amends.participant._dispatch.python_steps import stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.drivers import other_drivers

@@ -16,7 +16,7 @@ from sqlalchemy.orm import sessionmaker
 
 import amends.django
 from amends import Compensated, Guarantee, Rejected, Saga, Service, barrier, current_step
-from amends.participant._dispatch import functions, stored_responses
+from amends.participant._dispatch.python_steps import handlers, stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.drivers import other_drivers
@@ -132,7 +132,7 @@ class Fare(BaseModel):
 def test_a_saga_undoes_the_values_that_the_action_saw(sqlite_url, monkeypatch, restarted):
     """The only attempt commits and then fails. After a restart, the validator would draw another token."""
     if restarted:
-        monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
+        monkeypatch.setattr(handlers, "REMEMBERED_REQUESTS", 0)
         monkeypatch.setattr(stored_responses.StoredResponses, "action", lambda _, behaviour: behaviour)
     service = Service("stored.Fares", guarantee=Guarantee.BARRIER)
     done = []

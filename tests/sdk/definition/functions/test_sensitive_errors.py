@@ -13,8 +13,8 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model, field_validator, model_validator
 from pydantic_core import PydanticCustomError
 
+from amends._definition.calls.templates import _literal
 from amends._definition.payloads import Reading, codec_of, from_message, message_class, to_message
-from amends._definition.templates import _literal
 from amends.errors import DefinitionError, UnreadablePayloadError, WrongMessageError
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.payloads.completion import complete

@@ -23,7 +23,7 @@ from amends import (
     WrongMessageError,
     current_step,
 )
-from amends._definition.descriptors import descriptor_set
+from amends._definition.protos.descriptors import descriptor_set
 from amends.cli.app import app
 from amends.testing import Rehearsal, run
 from tests.support.processes import CHECKOUT

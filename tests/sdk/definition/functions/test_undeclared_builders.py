@@ -16,9 +16,9 @@ import pytest
 from pydantic import AfterValidator, BaseModel, field_validator
 
 from amends import CoordinatorUnavailableError, Rejected, Retry, Saga, Service, is_one_of, method, nested
-from amends._definition.builders import codec_named
 from amends._definition.payloads import derive, message_class
-from amends._shared.builders import ANY_BUILDER_RPC
+from amends._definition.payloads.builders import codec_named
+from amends._shared.definitions.builders import ANY_BUILDER_RPC
 from amends.cli.commands.check import checked_definition
 from amends.testing import Rehearsal, run
 from definitions_test.v1.lodging_pb2 import PayRequest, PayResponse

@@ -10,7 +10,7 @@ import pytest
 
 from amends import DefinitionError, Rejected, Retry, Saga, WrongMessageError
 from amends._definition.payloads import codec_of
-from amends.participant._dispatch import functions
+from amends.participant._dispatch.python_steps import handlers
 from amends.testing import Rehearsal, run
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import resolve
@@ -99,7 +99,7 @@ def test_fee_is_added_once_to_literals_and_client_driven_steps():
 
 @pytest.mark.parametrize("remembered", [0, 256])
 def test_later_steps_and_the_compensation_get_what_the_action_accepted(remembered, monkeypatch):
-    monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", remembered)
+    monkeypatch.setattr(handlers, "REMEMBERED_REQUESTS", remembered)
     recorder = RecordingService()
     saga = Saga("fee", input=Plain)
     charge = recorder.step("charge", WithFee, undo=True)
@@ -112,7 +112,7 @@ def test_later_steps_and_the_compensation_get_what_the_action_accepted(remembere
 
 @pytest.mark.parametrize(("cls", "remembered"), [(Dated, 0), (WithFee, 256)])
 def test_request_reaches_the_lookup_and_compensation_after_a_lost_reply(cls, remembered, monkeypatch):
-    monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", remembered)
+    monkeypatch.setattr(handlers, "REMEMBERED_REQUESTS", remembered)
 
     def lose_reply(_request):
         calendar["today"] = 5
@@ -338,7 +338,7 @@ def test_compensation_never_gets_another_id_than_its_action(monkeypatch):
     assert state(recorder.play(saga, Plain(1))) == "COMPENSATED"
     assert recorder.calls[0][1] == recorder.calls[1][1]
 
-    monkeypatch.setattr(functions, "REMEMBERED_REQUESTS", 0)
+    monkeypatch.setattr(handlers, "REMEMBERED_REQUESTS", 0)
     assert "Upload.name a new value" in recorder.play(saga, Plain(1)).dead_letters[0].last_error
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from amends import ParticipantServer, SagaClient
-from amends.testing._matrix.case_runner import ENDED, CaseRunner, Timing
+from amends.testing._matrix.running.case_runner import ENDED, CaseRunner, Timing
 from amends.testing._matrix.world import MatrixSpec
 from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.journal import Entry, Journal
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from amends.testing import Result
     from amends.testing._matrix.matrix import AnyMatrix
-    from amends.testing._matrix.script import Script
+    from amends.testing._matrix.running.script import Script
     from amends.testing._runtime.journal import Happening
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.answer import AttemptResult

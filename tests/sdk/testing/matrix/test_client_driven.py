@@ -8,7 +8,7 @@ import pytest
 
 from amends import DefinitionError, SagaCompensated, StepRejected
 from amends.testing import FaultMatrix
-from amends.testing._matrix.client_driven import ANOTHER_SAGA
+from amends.testing._matrix.running.client_driven import ANOTHER_SAGA
 from tests.support.client.orders import STEPS, Item, Receipt, drop, place_order, store_world, take
 
 ORDER = FaultMatrix.client_driven(place_order, world=store_world, name="order")

@@ -12,7 +12,7 @@ import pytest
 from amends import DefinitionError, Guarantee, Rejected, Retry, Saga, Service
 from amends.http import HttpOutcomeUnknownError, send
 from amends.testing import FaultMatrix
-from amends.testing._matrix.outcomes import FALSE_ABSENCE, FALSE_REJECTION, reached_limit
+from amends.testing._matrix.checks.outcomes import FALSE_ABSENCE, FALSE_REJECTION, reached_limit
 from amends.v1.saga_pb2 import Failure
 
 pytestmark = pytest.mark.slow

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from amends.testing._matrix.cases import COMMITTED, COMPENSATED
-from amends.testing._matrix.invariants import History, ObservedCall, violations
+from amends.testing._matrix.checks.invariants import History, ObservedCall, violations
 from shop.saga import order
 
 STEPS = tuple(step.name for step in order.steps)

@@ -14,7 +14,7 @@ import pytest
 from amends import Committed, Guarantee, Retry, Saga, Service, TryLater, current_step
 from amends.http import send
 from amends.testing import FaultMatrix
-from amends.testing._matrix import case_runner
+from amends.testing._matrix.running import case_runner
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import pytest
 
 from amends import Compensated
 from amends.testing import Result, Scenario
-from amends.testing._matrix.selection import LateCases, Selection
+from amends.testing._matrix.planning.selection import LateCases, Selection
 from tests.sdk.testing.matrix.sales import sales
 from tests.support.faults.box_office import Order
 from tests.support.faults.checkout import CHECKOUT

@@ -10,7 +10,7 @@ import pytest
 from amends import Committed, DefinitionError, Saga, is_set, not_
 from amends.testing import FaultMatrix, Scenario, Trait, monotonic, run
 from amends.testing._matrix.advice import CLOCK
-from amends.testing._matrix.concurrent import ONE_REPLICA, ONE_WRITER
+from amends.testing._matrix.running.concurrent import ONE_REPLICA, ONE_WRITER
 from tests.sdk.testing import office as one_step
 from tests.sdk.testing.matrix.sales import sale
 from tests.sdk.testing.office import Theatre, two_sales

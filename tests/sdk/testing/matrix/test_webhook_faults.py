@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from amends import Committed, CoordinatorUnavailableError, RunningSaga, SignalNotExpectedError, current_step, http
 from amends.testing import FaultMatrix, Scenario, Webhook, failure_point, with_failure_points
-from amends.testing._matrix.catalogue import WEBHOOK
+from amends.testing._matrix.injection.catalogue import WEBHOOK
 from tests.sdk.testing.matrix.checkouts import (
     EARLY,
     Cart,

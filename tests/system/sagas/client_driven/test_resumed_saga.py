@@ -8,7 +8,7 @@ import pytest
 
 import amends
 from amends import Committed, Compensated, SagaCompensated, StepRejected
-from amends._client.effect import Effects
+from amends._client.client_driven.effect import Effects
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_pb2 import DeadLetter, Saga
 from tests.support.client.orders import Item, Receipt, drop, take

@@ -18,9 +18,9 @@ from amends import (
     SyncSagaClient,
     method,
 )
-from amends._client import starts
-from amends._client.step_requests import RollbackReferences, StepRequests
-from amends._definition.unused_calls import UnusedCalls
+from amends._client.client_driven.step_requests import RollbackReferences, StepRequests
+from amends._client.rpc import starts
+from amends._definition.calls.unused_calls import UnusedCalls
 from amends.internal.v1alpha1.start_service_pb2 import End
 from amends.testing import Rehearsal, run
 from amends.v1 import saga_service_pb2 as pb

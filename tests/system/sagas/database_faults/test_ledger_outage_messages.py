@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends import CoordinatorUnavailableError, ParticipantServer
-from amends._client.transport import Timeouts, Transport
+from amends._client.rpc.transport import Timeouts, Transport
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app

@@ -70,8 +70,8 @@ async def test_function_reacts_through_a_node_that_does_not_own_it(signal_after,
 
 
 async def test_shared_poll_sees_an_outcome_that_another_node_records(relayed, postgres_ledger, tmp_path, monkeypatch):
-    monkeypatch.setattr("amends.participant._runs.calls.DIRECT_POLLS", 0)
-    monkeypatch.setattr("amends.participant._runs.calls.STEP_WAIT_S", 60)
+    monkeypatch.setattr("amends.participant._saga_functions.runs.calls.DIRECT_POLLS", 0)
+    monkeypatch.setattr("amends.participant._saga_functions.runs.calls.STEP_WAIT_S", 60)
     async with (
         in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as owner,
         in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as other,

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 import amends
 from amends import Committed, CompensationFailed, SyncSagaClient, WaitTimeoutError
-from amends._client.notices import Notices
+from amends._client.rpc.notices import Notices
 from amends.cli.app import app
 from amends.cli.commands import watch
 from amends.cli.connection import connect

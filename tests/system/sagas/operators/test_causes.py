@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends import CompensationFailed, ParticipantServer, Rejected, Retry, Saga, Service
-from amends._client.notices import Notices
+from amends._client.rpc.notices import Notices
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from typer.testing import CliRunner
 
-from amends._client.notices import blocked_message
+from amends._client.rpc.notices import blocked_message
 from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app

@@ -1,0 +1,325 @@
+"""The steps, commit and abort of a client-driven saga, however the client entered it."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import timedelta
+from functools import partial
+from typing import Any, Literal, Self, Unpack, cast, overload
+
+import grpc
+
+from amends._client.arguments import either
+from amends._client.client_driven.effect import shorten
+from amends._client.client_driven.known_steps import KnownSteps
+from amends._client.client_driven.session import Session
+from amends._client.client_driven.step_requests import (
+    ActionOptions,
+    CallOptions,
+    DeferredStep,
+    Prepared,
+    Req,
+    Res,
+    SagaReferences,
+    StepRequests,
+    bound_call,
+)
+from amends._client.handle import (
+    action_intent,
+    commit_of,
+    deadline_after,
+    failure_of,
+    rollback_error,
+    rollback_of,
+    unpack,
+    wait_for_outcome,
+)
+from amends._client.rpc.transport import PROBE_WAIT_S
+from amends._definition.calls.methods import Call, Compensation, MethodLike, MethodOrCall, with_declared
+from amends._definition.parameters import NO_INPUT
+from amends._shared.catalogue.entries.coordinator import UNCLAIMED_STEPS
+from amends._shared.formats import cut
+from amends._support.saga_waits import saga_wait
+from amends.errors import (
+    DefinitionError,
+    PastPointOfNoReturnError,
+    SagaNotRunningError,
+    StepRejected,
+    StepsOpenError,
+)
+from amends.results import Committed, Compensated, CompensationFailed
+from amends.v1.saga_pb2 import Intent, Saga
+from amends.v1.saga_service_pb2 import AbortSagaRequest, CommitSagaRequest
+
+
+class DrivenSaga(SagaReferences, ABC):
+    """The members that `OpenSaga` and `AttachedSaga` share."""
+
+    _entry = "open"
+    """The client's method that returns this class."""
+
+    def __init__(self, session: Session, requests: StepRequests, wait_timeout: timedelta | None) -> None:
+        super().__init__(requests.scope)
+        self.saga_id = session.saga_id
+        self.outcome: Committed[None] | Compensated | CompensationFailed | None = None
+        self._session = session
+        self._requests = requests
+        self._wait_timeout = wait_timeout
+        self._entered = False
+        self._exited = False
+        self._decided = False  # the saga is committing, rolling back or detached
+        self._known_steps = KnownSteps()
+        self._rerun = False
+        self._finish: Callable[[], Awaitable[object]] = self.commit
+        """How an `open` block ends. If it has caught the failure of its `commit` or `abort`, that request repeats."""
+
+    def __repr__(self) -> str:
+        return f"<open saga {self.saga_id!r}>"
+
+    async def __aenter__(self) -> Self:
+        if self._entered:
+            raise DefinitionError(f"saga {self.saga_id!r} can be entered only once; call client.{self._entry}() again")
+        self._entered = True
+        await self._enter()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._exited = True
+        self._session.stop_heartbeat()
+
+    @overload
+    async def call(
+        self,
+        name: str,
+        method: MethodLike[Req, Res],
+        request: Req,
+        *,
+        compensation: Compensation[Res] | Literal[False] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res: ...
+    @overload
+    async def call(
+        self,
+        name: str,
+        method: Call[Any, Res],
+        *,
+        compensation: Compensation[Res] | Literal[False] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res: ...
+    async def call(
+        self,
+        name: str,
+        method: MethodOrCall[Any, Res] = NO_INPUT,
+        request: object = None,
+        *,
+        compensation: Compensation[Res] | Literal[False] | None = None,
+        lookup: MethodOrCall[Any, Res] | None = None,
+        undo: Compensation[Res] | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Res:
+        """Run a step at its participant and return the response.
+
+            price = await saga.call("reserve", reserve("tea"))
+
+        The same name and request return the recorded result without a second call. Interrupting the wait does not
+        cancel the step; repeat the call to get its result. For the order of a rollback, the step depends on every step
+        that had finished when it was added.
+
+        If the outcome stays unknown, the saga rolls back. With `on_unknown=OnUnknown.PARK`, the step waits for an
+        operator instead, and the saga continues only if the operator resolves it as `HAPPENED`.
+
+        Args:
+            name: Matches `[a-z][a-z0-9_]{0,63}` and is unique in this saga.
+            method: A call, as in `book("Oslo")` or `Reserve(sku="x")`.
+            request: The request, if `method` is a bare step or `method()`. Prefer a call.
+            compensation: As for `Saga.step`. `False` declares an effect that may stay, such as a reminder.
+            lookup: As for `Saga.step`.
+            undo: An alias. Prefer `compensation`.
+            **options: Those of `Saga.step`. `read_only=True` marks a step without an effect.
+
+        Raises:
+            StepRejected: The step had no effect, unless it has `compensation=False`. The saga can continue.
+            SagaNotRunningError: The saga is rolling back, for example because this step's outcome stayed unknown.
+            StepNameInUseError: The name was used with another request.
+            TooManyStepsError: The saga is at its limit of steps or of payload bytes. It stays open.
+        """
+        session = self._running()
+        given_compensation: Any = either(compensation=compensation, undo=undo)
+        if getattr(getattr(method, "method", None), "has_nothing_to_undo", False):
+            declared = with_declared(method.method, {**options, "compensation": given_compensation})
+            given_compensation = declared.pop("compensation")
+            options = cast("CallOptions", declared)
+        execute = self._requests.execute(name, method, request, given_compensation, lookup, options)
+        has_nothing_to_undo = given_compensation is False or bool(options.get("read_only"))
+
+        with (
+            saga_wait([method.method.full_name]),
+            session.transport.notices.waiting_for(self.saga_id),
+            self._known_steps.requesting(name, read_only=has_nothing_to_undo, may_outlive=True),
+        ):
+            while True:
+                response, sent_s = await session.send_timed(
+                    session.rpcs.ExecuteStep, execute.message, f"step {name!r} of", execute.descriptors
+                )
+                if response.HasField("saga_failure"):
+                    raise session.not_running(response.saga_failure)
+                if response.HasField("rejection"):
+                    self._known_steps.accept([name])
+                    raise StepRejected(failure_of(response.rejection))
+                if response.intent.state in (Intent.STATE_SUCCEEDED, Intent.STATE_RESOLVED):
+                    self._known_steps.accept([name])
+                    await self._known_steps.record(name)
+                    return unpack(response.intent.response, method.method.response, f"the response of step {name!r}")
+
+                if response.intent.state == Intent.STATE_PARKED:
+                    await session.transport.notices.check(self.saga_id)
+                await asyncio.sleep(max(0.0, sent_s + PROBE_WAIT_S - session.now()))  # never poll in a tight loop
+
+    @overload
+    async def on_compensated(
+        self, name: str, method: MethodLike[Req, Any], request: Req, **options: Unpack[ActionOptions]
+    ) -> None: ...
+    @overload
+    async def on_compensated(self, name: str, method: Call[Any, Any], **options: Unpack[ActionOptions]) -> None: ...
+    async def on_compensated(
+        self,
+        name: str,
+        method: MethodOrCall[Any, Any] = NO_INPUT,
+        request: object = None,
+        **options: Unpack[ActionOptions],
+    ) -> None:
+        """Record a step that runs after a completed rollback, even if this client has died.
+
+        The arguments are those of `defer`. The request may refer to `failure`.
+        """
+        session = self._running()
+        execute = self._requests.on_compensated(name, bound_call(name, method, request), options)
+        await session.send(session.rpcs.ExecuteStep, execute.message, f"step {name!r} of", execute.descriptors)
+
+    @overload
+    async def commit(self, *, pivot: DeferredStep[Res], then: Iterable[DeferredStep[Any]] = ()) -> Res: ...
+    @overload
+    async def commit(self, *, pivot: None = None, then: Iterable[DeferredStep[Any]] = ()) -> None: ...
+    async def commit(self, *, pivot: DeferredStep[Any] | None = None, then: Iterable[DeferredStep[Any]] = ()) -> Any:
+        """Pass the point of no return, wait for the saga to end, and return the pivot's response.
+
+        The coordinator runs the given steps even if this client dies.
+
+        Args:
+            pivot: A step that cannot be undone. If it is rejected, the saga rolls back.
+            then: Steps that follow in order. Each is retried until it succeeds.
+
+        Raises:
+            SagaCompensated: The pivot was rejected, the saga was already rolling back, or a run with `resume="rerun"`
+                left a step unclaimed.
+            SagaCompensationFailed: The same, and the rollback needs an operator.
+            StepsOpenError: A step has no outcome yet.
+            WaitTimeoutError: `wait_timeout` expired. The saga continues.
+        """
+        session = self._running()
+        request = self._requests.commit(pivot, then)
+        self._finish = partial(self._commit, request)
+        await self._commit(request)
+        if pivot is None:
+            return None
+        saga = await session.read()
+        subject = f"saga {self.saga_id!r} committed, but the response of step {pivot.name!r}"
+        return unpack(action_intent(saga, pivot.name).response, pivot.call.method.response, subject)
+
+    async def abort(self, reason: str = "") -> Compensated | CompensationFailed:
+        """Roll the saga back and wait for the outcome. Leaving the block afterwards raises nothing.
+
+        Raises:
+            PastPointOfNoReturnError: The saga can no longer roll back.
+            WaitTimeoutError: `wait_timeout` expired. The rollback continues.
+        """
+        previous_finish = self._finish
+        self._finish = partial(self.abort, reason)
+        try:
+            saga = await self._request_abort(reason)
+        except PastPointOfNoReturnError:
+            self._finish = previous_finish
+            raise
+        return cast("Compensated | CompensationFailed", await self._wait(saga))
+
+    @abstractmethod
+    async def _enter(self) -> None:
+        """Get a driver number."""
+
+    async def _commit(self, request: Prepared[CommitSagaRequest]) -> None:
+        session = self._session
+        await asyncio.sleep(0)  # a call in a task that was only just created must count as running
+        if running := self._known_steps.running:
+            raise StepsOpenError(
+                f"saga {self.saga_id!r} cannot commit until these steps have an outcome: {', '.join(running)}",
+                reason="STEPS_OPEN",
+                status_code=grpc.StatusCode.FAILED_PRECONDITION,
+            )
+
+        self._known_steps.accept(step.name for step in request.message.steps)
+        unaccepted = await self._check_unaccepted()
+        request.message.unproven = bool(unaccepted) or self._known_steps.is_assumed
+
+        try:
+            response = await session.send(session.rpcs.CommitSaga, request.message, "committing", request.descriptors)
+            saga = response.saga
+        except SagaNotRunningError:
+            saga = await session.read()
+            if saga.point_of_no_return_passed:
+                raise  # an earlier run committed with other steps
+
+        if unaccepted and not saga.HasField("failure"):
+            name = saga.definition_name.rpartition(":")[2]  # The stored name has the prefix "client:".
+            warning = UNCLAIMED_STEPS(name, steps=cut(", ".join(unaccepted), 1_000))
+            session.transport.notices.warn_of_saga(self.saga_id, warning)
+
+        outcome = await self._wait(saga)
+        if not isinstance(outcome, Committed):
+            raise rollback_error(outcome)
+
+    async def _check_unaccepted(self) -> list[str]:
+        """Return the unaccepted steps that a commit would keep. A rerun rolls back instead, if it still can."""
+        if not self._known_steps.unaccepted():
+            return []
+        saga = await self._session.read()
+        unaccepted = self._known_steps.unaccepted(saga)
+        recorded = {intent.step for intent in saga.intents}
+        if unaccepted and self._rerun and not saga.point_of_no_return_passed:
+            reason = f"this run never requested or awaited these steps: {', '.join(unaccepted)}"
+            raise rollback_error(await self.abort(reason))
+        return [name for name in unaccepted if name in recorded]
+
+    def _running(self) -> Session:
+        if not self._entered:
+            raise DefinitionError(f"the saga is not open: use `async with client.{self._entry}(...) as saga:`")
+        if self._decided or self._exited:
+            raise self._session.not_running()
+        return self._session
+
+    async def _request_abort(self, reason: str) -> Saga:
+        session = self._session
+        request = AbortSagaRequest(reason=shorten(reason))
+        return (await session.send(session.rpcs.AbortSaga, request, "aborting")).saga
+
+    async def _wait(self, saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
+        self._decided = True
+        self._session.stop_heartbeat()
+        transport = self._session.transport
+        timeout = self._wait_timeout
+        if saga.state not in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
+            with saga_wait(), transport.notices.waiting_for(self.saga_id):
+                saga = await wait_for_outcome(transport, self.saga_id, deadline_after(timeout), timeout)
+        self.outcome = outcome_of(saga)
+        return self.outcome
+
+
+def outcome_of(saga: Saga) -> Committed[None] | Compensated | CompensationFailed:
+    if saga.state == Saga.STATE_COMMITTED:
+        return commit_of(saga, None)
+    return rollback_of(saga)

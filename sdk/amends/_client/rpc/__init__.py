@@ -1,0 +1,1 @@
+"""Sends the client's requests to the coordinator, with deadlines, retries, batching and flow control."""

@@ -1,0 +1,1 @@
+"""Turns the functions that a `Service` decorates into Python steps and saga functions."""

@@ -1,0 +1,1 @@
+"""The rules for saga definitions that the SDK and the coordinator must apply alike."""

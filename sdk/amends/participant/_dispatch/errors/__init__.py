@@ -1,0 +1,1 @@
+"""Decides what a handler's exception means, and describes it without leaking secrets."""

@@ -1,0 +1,1 @@
+"""Limits how many handlers start, and logs those that run past their deadline."""

@@ -1,0 +1,1 @@
+"""Serves the steps that a `Service` declares as Python functions."""

@@ -1,0 +1,1 @@
+"""Receives calls from asyncio servers, sync servers and call streams, and serves health checks."""

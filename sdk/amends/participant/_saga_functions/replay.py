@@ -1,0 +1,126 @@
+"""Replays a stored history through a function, without a coordinator and without calling a step."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC
+from functools import partial
+from typing import Any, NoReturn, TypeAlias
+
+from amends._client.client_driven.step_requests import StepRequests
+from amends._client.handle import unpack
+from amends._definition.declared.steps import StepKind
+from amends._definition.decorators.saga_functions import SagaFunction
+from amends.participant._saga_functions.invocation import invoke
+from amends.participant._saga_functions.runs.coordinator import StepRequest
+from amends.participant._saga_functions.runs.endings import refused
+from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.steps import AskedCall
+from amends.v1.saga_definition_pb2 import STEP_KIND_PIVOT, STEP_KIND_RETRIABLE
+from amends.v1.saga_pb2 import Failure
+from amends.v1.saga_service_pb2 import GetSagaHistoryResponse, HistoryStep
+
+Comparison: TypeAlias = Callable[[HistoryStep, StepRequest], Awaitable[bool]]
+
+CANCELS_PENDING_STEP = "this code cancels the pending step"
+"""The start of the only message that is a warning. A correct function may cancel a reminder."""
+
+
+class _EndOfHistoryError(Exception):
+    """The run needs an outcome that the history does not have."""
+
+
+class _NoCoordinator:
+    has_live_waits = False
+    supports_past_pivot = True
+    delayed_wait = ""
+
+    def __init__(self, history: GetSagaHistoryResponse, is_same: Comparison) -> None:
+        self.launch_time = history.launch_time.ToDatetime(UTC) if history.HasField("launch_time") else None
+        self.create_time_us = history.create_time.ToMicroseconds()
+        self.retired_patches: Sequence[str] = history.retired_patches
+        self.status: str | None = None
+        self.status_json = ""
+        self.is_same = is_same
+        self.cancelled: list[str] = []  # the calls that a live run would now try to withdraw
+
+    def is_full(self) -> bool:
+        return False
+
+    async def execute(self, asked: StepRequest, _wait_s: float) -> NoReturn:
+        if asked.message.cancelled:
+            self.cancelled.append(asked.message.step)
+        raise _EndOfHistoryError
+
+    async def ended_steps(self, _outcome_count: int) -> None:
+        """Each call must ask for itself."""
+
+    async def add_patch(self, _patch: object) -> None:
+        """Nothing is stored."""
+
+    async def listen(self, _suspension: object, _wait_s: float) -> None:
+        """No wait ends."""
+
+    async def keep_alive(self) -> None:
+        """There is no idle timeout."""
+
+
+async def replay(
+    function: SagaFunction[Any, Any], saga_id: str, history: GetSagaHistoryResponse, is_same: Comparison
+) -> Failure | None:
+    """Return the error with which a run would fail, or None if the function reaches the end of the history.
+
+    `is_same` decides about each call whose method or request bytes differ from the recorded ones. An error without a
+    reason describes a risk that lies beyond the history.
+    """
+    coordinator = _NoCoordinator(history, is_same)
+    run = Run(saga_id, history.steps, coordinator, StepRequests(function.name))
+    try:
+        input_class: type[object] = function.input_class
+        request = unpack(history.input, input_class, "the input")
+        await run.drive(partial(invoke, function, run, request))
+    except _EndOfHistoryError:
+        pass
+    except Exception as error:  # noqa: BLE001 - a worker would report it too
+        return refused(error).failure
+    finally:
+        await run.close()
+
+    if name := run.retired_too_early:
+        problem = f"this code retires the patch {name!r}, but these sagas have passed that line without its marker"
+        return Failure(message=f"{problem} (keep saga.patched() until they have ended)")
+    return _moved_point_of_no_return(run, history.steps) or _lost_call(run, coordinator.cancelled)
+
+
+def _lost_call(run: Run, cancelled: Sequence[str]) -> Failure | None:
+    """Return a warning if the code would withdraw a pending call, which a worker of release 0.7.0 leaves running."""
+    for name in cancelled:
+        step = run.asked[name]
+        if isinstance(step, AskedCall) and step.is_lost_if_withdrawn:
+            problem = f"{CANCELS_PENDING_STEP} {name!r}, which may then never run"
+            return Failure(message=f"{problem} (if it must run, wait for it or, after the pivot, use retriable())")
+    return None
+
+
+def _moved_point_of_no_return(run: Run, history: Sequence[HistoryStep]) -> Failure | None:
+    """Return an error if the code and the saga are on different sides of the point of no return.
+
+    A step keeps its recorded kind, so the replay succeeds. The function then fails at its new pivot.
+    """
+    in_history: list[str] = []
+    in_code: list[str] = []
+    for recorded in history:
+        step = run.asked.get(recorded.name)
+        if not isinstance(step, AskedCall) or step.on_compensated:
+            continue
+        may_succeed = not recorded.HasField("rejection")
+        if recorded.kind == STEP_KIND_RETRIABLE or (recorded.kind == STEP_KIND_PIVOT and may_succeed):
+            in_history.append(step.name)
+        if step.kind is StepKind.RETRIABLE or (step.kind is StepKind.PIVOT and may_succeed):
+            in_code.append(step.name)
+
+    if bool(in_history) == bool(in_code):
+        return None
+    change = f"away from step {in_history[0]!r}" if in_history else f"to step {in_code[0]!r}"
+    problem = f"this code moves the point of no return {change}, which these sagas have already run"
+    return Failure(message=f"{problem} (choose the pivot with saga.patched() before that step)")

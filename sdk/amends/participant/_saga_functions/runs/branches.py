@@ -1,0 +1,332 @@
+"""Follows the tasks of one run, to tell when the function can go no further by itself.
+
+asyncio reports new tasks only to a loop's task factory. So a factory is installed while any run is live, and it passes
+the tasks of other code on to the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import weakref
+from collections.abc import Coroutine, Generator
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, TypeVar
+from zlib import crc32
+
+from amends._definition.calls.unused_calls import WeakCalls, unused_in_run
+from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.functions import TASK_OUTLIVES_RUN
+from amends.errors import StepFailed
+from amends.participant.errors import Rejected, leaves_of
+
+T = TypeVar("T")
+
+QUIET_TURNS = 8
+"""Turns of the event loop without a change. `gather`, `wait` and `TaskGroup` pass a result on in at most three."""
+CANCEL_ROUNDS = 10
+CANCEL_ROUND_S = 1.0
+LONG_TIMER_S = 1.0
+"""A run stays at least this long for a task that awaits no step."""
+
+current_branches: ContextVar[Branches | None] = ContextVar("amends_branches", default=None)
+current_scopes: ContextVar[tuple[TaskScope, ...]] = ContextVar("amends_scopes", default=())
+
+
+class TaskScope:
+    """Collects the tasks that are created while it is in `current_scopes`, and so also the tasks of those tasks."""
+
+    def __init__(self) -> None:
+        self.tasks: list[Task] = []
+
+    def live_tasks(self) -> list[Task]:
+        return [task for task in self.tasks if not task.done()]
+
+
+@dataclass(eq=False, slots=True)
+class Branch:
+    """What the function has learned of one task's end. It outlives the task, and only warnings depend on it.
+
+    Code can wait for a task only through a done callback, and read it only through `await`, `result` or `exception`.
+    So `Task` records these calls, whether they come from the function or from a helper such as `gather`.
+
+    Attributes:
+        parent: That of the task which created it, or None for the function itself.
+        turn: With `parent`, it identifies the tasks that were created together, as by one `gather` or `TaskGroup`.
+        has_unread_result: It has returned, and nothing has awaited it or fetched its result.
+        waiter_count: How many done callbacks have been told of its end, or will be.
+        unread_failure: The step whose failure has ended it, until something fetches that exception.
+        rejected_reason: The reason of the `Rejected` that has ended it.
+        is_cancelled: A cancellation has ended it.
+    """
+
+    parent: Branch | None
+    turn: int
+    has_unread_result: bool = False
+    waiter_count: int = 0
+    unread_failure: str = ""
+    rejected_reason: str = ""
+    is_cancelled: bool = False
+
+    def mark_read(self) -> None:
+        self.has_unread_result = False
+        self.unread_failure = ""
+
+
+def current_branch() -> Branch | None:
+    task = asyncio.current_task()
+    return task.branch if isinstance(task, Task) else None
+
+
+class Task(asyncio.Task[Any]):
+    """A task with the same hash in every run, so that the sets of `asyncio.wait` have the same order.
+
+    asyncio puts the name of this class in its log messages, which users search for.
+    """
+
+    _observers: tuple[object, ...] = ()
+
+    def __init__(self, work: Any, branches: Branches, branch: Branch, number: int, **options: Any) -> None:
+        self.branch = branch
+        self._branches = branches
+        self._number = number
+        super().__init__(work, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        try:
+            return (yield from super().__await__())
+        finally:
+            self.branch.mark_read()
+
+    def result(self) -> Any:
+        self.branch.mark_read()
+        return super().result()
+
+    def exception(self) -> BaseException | None:
+        self.branch.unread_failure = ""
+        if asyncio.current_task(self.get_loop()):  # A callback that checks for errors tells the function of no success.
+            self.branch.mark_read()
+        return super().exception()
+
+    def add_done_callback(self, callback: Any, /, **options: Any) -> None:
+        if asyncio.current_task(self.get_loop()):
+            self.branch.waiter_count += 1
+        else:  # No task waits for this one. In Python 3.14, a cancelled `shield` adds it to log an exception.
+            self._observers += (callback,)
+        super().add_done_callback(callback, **options)
+
+    def remove_done_callback(self, callback: Any, /) -> int:
+        removed_count = super().remove_done_callback(callback)
+        if not self.done() and callback not in self._observers:
+            self.branch.waiter_count -= removed_count
+        return removed_count
+
+    def uncancel(self) -> int:
+        # A `TaskGroup` calls this too, after one of its tasks has raised.
+        self._branches.has_timed_out |= not self._branches.has_raised
+        return super().uncancel()
+
+
+class Branches:
+    """The live tasks of one run. It must be closed.
+
+    Attributes:
+        changed: Set when anything happens in the run. `settle` clears it.
+        has_timed_out: Set when a task takes its own cancellation back, as an expired `asyncio.timeout` does.
+        has_raised: Whether any other error has ended a task since the function was last quiet.
+        failed: The tasks that an error has ended.
+        timers: The asyncio timers that these tasks have set, each with its task. Only virtual time reports them.
+        unawaited: The step of each coroutine that `RunningSaga` has returned, until something runs it.
+        unused_calls: The value of `unused_in_run` in these tasks.
+        are_reacting: Whether the function's start or an outcome moves them, so that each replay does the same.
+    """
+
+    def __init__(self, saga_id: str) -> None:
+        self.has_timed_out = False
+        self.has_raised = False
+        self.failed: list[Branch] = []
+        self.timers: dict[asyncio.TimerHandle, object] = {}
+        self._turn = 0
+        self.unawaited: dict[weakref.ref[Any], str] = {}
+        self.unused_calls: WeakCalls = []
+        self.are_reacting = True
+        self._numbers = count(crc32(saga_id.encode()))  # asyncio keeps the tasks of all runs in one set
+        self._tasks: dict[Task, object] = {}  # each with the task that created it
+        self._awaited: dict[object, asyncio.Future[Any]] = {}  # by task
+        self.changed = asyncio.Event()
+        self._factory = _TaskFactory.acquire()
+
+    def start(self, main: Coroutine[Any, Any, None], name: str) -> None:
+        context = copy_context()
+        context.run(current_branches.set, self)
+        context.run(unused_in_run.set, self.unused_calls)
+        self.add(main, name=name, context=context)
+
+    def add(self, work: Any, **options: Any) -> Task:
+        # asyncio also starts a task to close an async generator. Its work is no native coroutine.
+        is_native = inspect.iscoroutine(work)
+        branch = Branch(current_branch(), self._turn)
+        task = Task(self._watch(work, branch) if is_native else work, self, branch, next(self._numbers), **options)
+        self._tasks[task] = asyncio.current_task()
+        when_done = super(Task, task).add_done_callback  # These callbacks do not count as waiters.
+        when_done(self._remove)
+        for scope in current_scopes.get():
+            scope.tasks.append(task)
+
+        if is_native:
+            self.unawaited.pop(weakref.ref(work), None)
+            when_done(lambda _: work.close())  # The task may be cancelled before it awaits `work`.
+        self.changed.set()
+        return task
+
+    async def _watch(self, work: Any, branch: Branch) -> object:
+        """Record how a task ends. `Task.exception` would stop asyncio from logging an unretrieved error."""
+        try:
+            result = await work
+        except asyncio.CancelledError:
+            branch.is_cancelled = True
+            raise
+        except BaseException as error:
+            self.has_raised |= not isinstance(error, TimeoutError)
+            self.failed.append(branch)
+            for leaf in leaves_of(error):
+                if isinstance(leaf, Rejected):
+                    branch.rejected_reason = leaf.reason
+                elif isinstance(leaf, StepFailed):
+                    branch.unread_failure = leaf.step
+            raise
+        branch.has_unread_result = True
+        return result
+
+    def forget_failures(self, scope: TaskScope) -> None:
+        """Keep the failures of some tasks out of the warnings, because all their work is undone."""
+        undone = {task.branch for task in scope.tasks}
+        self.failed = [branch for branch in self.failed if branch not in undone]
+
+    def is_running(self, branch: Branch) -> bool:
+        return any(task.branch is branch and not task.done() for task in self._tasks)
+
+    def is_left_behind(self, branch: Branch | None) -> bool:
+        """Whether a task, or one that created it, has returned without the function learning of that."""
+        while branch is not None and branch.parent is not None:
+            if branch.has_unread_result:
+                # After one task has raised, `gather` and `TaskGroup` discard the results of the others.
+                is_discarded = any(other.parent is branch.parent and other.turn == branch.turn for other in self.failed)
+                if is_discarded or not branch.waiter_count:
+                    return True
+            branch = branch.parent
+        return False
+
+    @property
+    def has_fragile_timer(self) -> bool:
+        """Whether a timer is around a step, or so long that the run may end first."""
+        now = asyncio.get_running_loop().time()
+        return any(
+            not timer.cancelled() and timer.when() >= now + (0 if task in self._awaited else LONG_TIMER_S)
+            for timer, task in self.timers.items()
+        )
+
+    def _remove(self, task: Any) -> None:
+        del self._tasks[task]
+        self.changed.set()
+
+    async def wait(self, outcome: asyncio.Future[T]) -> T:
+        """Block the current task on a step."""
+        task = asyncio.current_task()
+        self._awaited[task] = outcome
+        try:
+            return await outcome
+        finally:
+            del self._awaited[task]
+            self.changed.set()
+
+    def awaits(self, outcome: object) -> bool:
+        return outcome in self._awaited.values()
+
+    def _is_blocked(self, task: Task) -> bool:
+        # A task that has raised is not blocked: its `TaskGroup` has yet to cancel the body, which may await a pivot.
+        return task in self._awaited and not self._awaited[task].done()
+
+    @property
+    def are_blocked(self) -> bool:
+        """Whether each task awaits a step. It is then certain that only an outcome can move the function."""
+        return all(map(self._is_blocked, self._tasks))
+
+    @property
+    def are_busy(self) -> bool:
+        """Whether a task awaits no step, and has no live task of its own. It may await a thread, a timer or a lock."""
+        parents = set(self._tasks.values())
+        return not all(task in parents or self._is_blocked(task) for task in self._tasks)
+
+    async def settle(self) -> None:
+        """Let the function run until it is quiet. This counts turns, so the load of the loop does not matter."""
+        quiet_turns = 0
+        while quiet_turns < QUIET_TURNS and not self.are_blocked:
+            self.changed.clear()
+            await asyncio.sleep(0)
+            quiet_turns = 0 if self.changed.is_set() else quiet_turns + 1
+        self.changed.clear()
+        self.has_raised = False
+        self.are_reacting = False
+        self._turn += 1
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def close(self) -> None:
+        """Wait for the cancelled tasks. A `finally` block may await again, so the cancellation is repeated."""
+        try:
+            for _ in range(CANCEL_ROUNDS):
+                if not self._tasks:
+                    return
+                await asyncio.wait(self._tasks, timeout=CANCEL_ROUND_S)
+                self.cancel()
+            for task in self._tasks:
+                emit(TASK_OUTLIVES_RUN("", task=task.get_name()))
+        finally:
+            self._factory.release()
+
+
+class _TaskFactory:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._previous: Any = loop.get_task_factory()
+        self._run_count = 0
+
+    @classmethod
+    def acquire(cls) -> _TaskFactory:
+        loop = asyncio.get_running_loop()
+        installed: object = loop.get_task_factory()
+        factory = installed if isinstance(installed, cls) else cls(loop)
+        factory._run_count += 1  # noqa: SLF001 - same class
+        loop.set_task_factory(factory)
+        return factory
+
+    def release(self) -> None:
+        self._run_count -= 1
+        if not self._run_count and self._loop.get_task_factory() is self:
+            self._loop.set_task_factory(self._previous)
+
+    def __getattr__(self, name: str) -> object:
+        """Show the previous factory's attributes to the code whose tasks it creates.
+
+        anyio inspects the loop's factory, and bypasses an eager one. It must not do so for the tasks of a run.
+        """
+        if current_branches.get() is not None:
+            raise AttributeError(name)
+        return getattr(self._previous, name)
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
+        context = options.get("context")
+        branches = current_branches.get() if context is None else context.get(current_branches)
+        if branches is not None:
+            return branches.add(work, loop=loop, **options)
+        if self._previous is not None:
+            return self._previous(loop, work, **options)
+        return asyncio.Task(work, loop=loop, **options)

@@ -1,0 +1,269 @@
+"""Sends the calls of one run in the order in which its function has asked for them, and polls for their outcomes.
+
+The call that is the point of no return waits for the running calls, and then runs alone.
+
+`OnCancel` says what cancelling a call does. To withdraw one, the run sends its request again with `cancelled` set.
+Harmless calls, such as compensations, pass those that `HOLD_OTHERS` keeps back.
+A cancelled savepoint holds the harmless ones too, because a fallback may need what that block has reserved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+
+from amends._client.client_driven.step_requests import StepRequests
+from amends._definition.declared.steps import StepKind
+from amends._shared.saga_functions import STEP_CANCELLED
+from amends.errors import DefinitionError, StepsOpenError
+from amends.participant._saga_functions.runs.blocks import Blocks
+from amends.participant._saga_functions.runs.coordinator import (
+    NO_WAIT_S,
+    POLL_PAUSE_S,
+    STEP_WAIT_S,
+    Coordinator,
+    HandOverError,
+    StepRequest,
+)
+from amends.participant._saga_functions.runs.endings import RunFailedError
+from amends.participant._saga_functions.runs.history import History
+from amends.participant._saga_functions.runs.shared_poll import SharedPoll
+from amends.participant._saga_functions.runs.steps import AskedCall, OnCancel
+from amends.v1.saga_definition_pb2 import STEP_KIND_PIVOT, STEP_KIND_RETRIABLE
+from amends.v1.saga_service_pb2 import HistoryStep
+
+CHILD_WAIT_S = 1.0
+DIRECT_POLLS = 4
+"""This many of the oldest running calls poll for themselves, which saves a round trip. The others use `SharedPoll`."""
+
+
+class Calls:
+    """The calls of one run. It adds their outcomes to the history.
+
+    Attributes:
+        slow: The calls for which a long poll has come back without an outcome.
+        exclusive: The running call, if no other may be sent beside it.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        requests: StepRequests,
+        history: History,
+        blocks: Blocks,
+        changed: asyncio.Event,
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self.running: dict[AskedCall, asyncio.Task[None]] = {}
+        self.slow = set[AskedCall]()
+        self.exclusive: AskedCall | None = None
+        self._coordinator = coordinator
+        self._requests = requests
+        self._history = history
+        self._blocks = blocks
+        self._changed = changed
+        self._on_error = on_error
+        self._shared_poll = SharedPoll(coordinator, history.recorded_count, on_error)
+
+        self._all: list[AskedCall] = []
+        self._may_hold_others: list[AskedCall] = []  # until the function has seen their outcomes
+        self._dropped_if_cancelled = set[AskedCall]()
+        self._cancel_sent = set[AskedCall]()
+        self._resumed: deque[AskedCall] = deque()  # sent before, and without an outcome
+        self._unsent: deque[AskedCall] = deque()
+
+    @property
+    def are_in_progress(self) -> bool:
+        return bool(self._unsent or self._resumed or self.running)
+
+    @property
+    def is_recording_on_compensated(self) -> bool:
+        """Whether an `on_compensated` step is on its way."""
+        steps = (step for step in (self.exclusive, *self._unsent) if step is not None)
+        first = next((step for step in steps if step.on_compensated or step.is_irreversible), None)
+        return first is not None and first.on_compensated and not self._history.is_past_point_of_no_return
+
+    def add(self, step: AskedCall, recorded: HistoryStep | None) -> None:
+        self._all.append(step)
+        if step.handles_failure and step.kind is not StepKind.READ_ONLY:
+            self._may_hold_others.append(step)
+
+        if recorded is None:
+            self._unsent.append(step)
+            if step.is_irreversible and not self._history.has_seen_point_of_no_return:
+                self._dropped_if_cancelled.add(step)
+            return
+
+        step.stored_kind = recorded.kind
+        if recorded.cancelled:
+            self._cancel_sent.add(step)
+        # An `on_compensated` step is only recorded during a run, so there is no outcome to wait for.
+        if not (recorded.outcome_number or recorded.on_compensated):
+            self._resumed.append(step)
+
+    def cancel(self) -> None:
+        """Stop all requests, because the run has ended. The steps go on at the coordinator."""
+        self._shared_poll.cancel()
+        for task in self.running.values():
+            task.cancel()
+
+    def drop_unsent(self) -> None:
+        """Keep only the steps that a rollback needs."""
+        self._unsent = deque(step for step in self._unsent if step.on_compensated)
+
+    def repeated_request(self, step: AskedCall) -> StepRequest:
+        cannot_be_undone = step.stored_kind in (STEP_KIND_PIVOT, STEP_KIND_RETRIABLE)
+        return step.request(self._requests, is_past_point_of_no_return=cannot_be_undone)
+
+    def send(self, listed_count: int | None) -> bool:
+        """Start the calls whose turn has come, and return whether any is new.
+
+        `listed_count` is the outcome count of the listed waits, if any.
+        """
+        is_past_point_of_no_return = self._history.is_past_point_of_no_return
+        for step, task in self.running.items():
+            if step not in self._cancel_sent and self._must_withdraw(step):
+                task.cancel()
+                self.slow.discard(step)  # The run must not end before the coordinator knows of the cancellation.
+                self._resumed.append(step)
+
+        while self._resumed:
+            step = self._resumed.popleft()
+            request = self.repeated_request(step)
+            request.message.cancelled = step.is_unwanted
+            # Past the point of no return, a step of this kind is a `try_call`.
+            is_open_pivot = step.stored_kind == STEP_KIND_PIVOT and not is_past_point_of_no_return
+            self._start(step, request, is_exclusive=is_open_pivot)
+
+        running_count = len(self.running)
+        held: list[AskedCall] = []
+        while self._unsent and self.exclusive is None:
+            step = self._unsent[0]
+            # A replay drops the same steps, even if a later one has since become the point of no return.
+            is_dropped = step in self._dropped_if_cancelled and step.cancellation
+            # No rollback follows the point of no return, so a later `on_compensated` step could never run.
+            if is_dropped or (step.on_compensated and is_past_point_of_no_return):
+                self._unsent.popleft()
+                continue
+            if self._blocks.cancelled and self._blocks.must_hold(step):
+                held.append(self._unsent.popleft())
+                continue
+
+            is_point_of_no_return = step.is_irreversible and not is_past_point_of_no_return
+            if is_point_of_no_return and not held and (self.running or self._history.unseen):
+                break
+            self._unsent.popleft()
+            if (held or self._awaits_cleanup(is_point_of_no_return=is_point_of_no_return)) and self._may_pay(step):
+                held.append(step)
+            else:
+                self._start_new(step, listed_count, is_point_of_no_return=is_point_of_no_return)
+
+        self._unsent.extendleft(reversed(held))
+        return len(self.running) > running_count
+
+    def require_cleanup(self) -> None:
+        for step in self._all:
+            if step.needs_cleanup:
+                advice = (
+                    "await it, compensate it before the next step or wait, raise Rejected, pass timeout=,"
+                    " or use gather(..., return_exceptions=True)"
+                )
+                message = f"the function cancelled step {step.name!r}, which still took effect: {advice}"
+                raise RunFailedError(STEP_CANCELLED, message)
+
+    def _must_withdraw(self, step: AskedCall) -> bool:
+        return step in self.slow if step.cancellation is OnCancel.ABANDON else step.is_unwanted
+
+    def _may_pay(self, step: AskedCall) -> bool:
+        is_guarded = (
+            step.handles_failure and self._history.is_past_point_of_no_return and step.kind is not StepKind.READ_ONLY
+        )
+        return not (step.is_unwanted or step.is_discarded) and (is_guarded or not step.is_harmless)
+
+    def _awaits_cleanup(self, *, is_point_of_no_return: bool) -> bool:
+        """Whether a new call must wait until a cancelled one has failed, or the function compensates it.
+
+        A timer beats the first provider, so the function cancels that call and asks a second one. Both would be paid.
+        """
+        if is_point_of_no_return:
+            return any(step.needs_cleanup for step in self._all)
+        if not self._may_hold_others:
+            return False
+
+        kept = (step for step in self._may_hold_others if not step.is_discarded)
+        self._may_hold_others = [step for step in kept if step.result is None or step.is_unwanted]
+        holding = (step for step in self._may_hold_others if step.cancellation is OnCancel.HOLD_OTHERS)
+        return any(step.result is None or step.needs_cleanup for step in holding)
+
+    def _start_new(self, step: AskedCall, listed_count: int | None, *, is_point_of_no_return: bool) -> None:
+        if step.kind is StepKind.PIVOT and not is_point_of_no_return:
+            advice = "use try_call() if the function handles its failure, or retriable() if it must succeed"
+            raise DefinitionError(f"the pivot {step.name!r} follows the point of no return: {advice}")
+
+        request = step.request(self._requests, is_past_point_of_no_return=self._history.is_past_point_of_no_return)
+        if is_point_of_no_return and listed_count is not None:
+            request.message.outcome_count = listed_count
+        step.stored_kind = request.message.options.kind
+        request.message.cancelled = self._must_withdraw(step)
+        self._start(step, request, is_exclusive=is_point_of_no_return or step.on_compensated)
+
+    def _start(self, step: AskedCall, request: StepRequest, *, is_exclusive: bool) -> None:
+        # The coordinator has the calls of earlier runs, so only a new cancellation must be sent for one of those.
+        is_stored = step.name in self._history.positions
+        if request.message.cancelled and step not in self._cancel_sent:
+            is_stored = False
+            self._cancel_sent.add(step)
+        if is_exclusive:
+            self.exclusive = step
+
+        work = self._execute(step, request, is_stored=is_stored)
+        # Not `create_task`: an eager task factory could finish the task before it is listed.
+        self.running[step] = asyncio.Task(work, name=f"step {step.name} of a saga function")
+
+    async def _execute(self, step: AskedCall, request: StepRequest, *, is_stored: bool) -> None:
+        try:
+            if step.on_compensated:
+                await self._coordinator.execute(request, NO_WAIT_S)
+            else:
+                outcome = await self._poll(step, request, is_stored=is_stored)
+                outcome.name = step.name
+                outcome.kind = step.stored_kind
+                self._history.add(outcome)
+        except Exception as error:  # noqa: BLE001 - `Run.drive` raises it
+            # A wait has ended first. The next run sees that, and may cancel the step.
+            is_overtaken = isinstance(error, StepsOpenError) and request.message.HasField("outcome_count")
+            self._on_error(HandOverError() if is_overtaken else error)
+
+        del self.running[step]
+        if self.exclusive is step:
+            self.exclusive = None
+        self._changed.set()
+
+    async def _poll(self, step: AskedCall, request: StepRequest, *, is_stored: bool) -> HistoryStep:
+        # The first retriable step needs only to be recorded before others may run beside it.
+        may_delay_others = self._unsent or request.message.HasField("outcome_count")  # A listed wait may end soon.
+        if self.exclusive is step and step.kind is StepKind.RETRIABLE and may_delay_others:
+            await self._coordinator.execute(request, NO_WAIT_S)
+            self._history.is_past_point_of_no_return = True
+            self.exclusive = None
+            self._changed.set()
+
+        wait_s = CHILD_WAIT_S if step.call.method.child else STEP_WAIT_S
+        while True:
+            must_send = not is_stored or await self._should_repeat(step, wait_s)
+            if must_send and (outcome := await self._coordinator.execute(request, wait_s)) is not None:
+                return outcome
+
+            is_stored = True
+            if step not in self.slow:
+                self.slow.add(step)
+                self._changed.set()
+            await asyncio.sleep(POLL_PAUSE_S)
+
+    async def _should_repeat(self, step: AskedCall, wait_s: float) -> bool:
+        """Wait until a stored call should repeat its request. Return False if it becomes slow first."""
+        if step in islice(self.running, DIRECT_POLLS):
+            return True
+        return await self._shared_poll.wait(step.name, None if step in self.slow else wait_s)

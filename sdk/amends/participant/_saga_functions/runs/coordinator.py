@@ -1,0 +1,73 @@
+"""What a run needs of its coordinator. A worker sends requests, and `replay` sends none."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from datetime import datetime
+from typing import Protocol
+
+from amends._client.client_driven.step_requests import Prepared
+from amends.v1.saga_service_pb2 import ExecuteStepRequest, HistoryStep, Patch, Suspension
+
+StepRequest = Prepared[ExecuteStepRequest]
+
+STEP_WAIT_S = 5.0
+"""The length of a long poll. A step without an outcome by then is slow, and a run does not stay in memory for it."""
+NO_WAIT_S = 0.001
+"""Only records or compares a step. Zero would select the coordinator's default."""
+POLL_PAUSE_S = 0.2
+"""A poll may return at once, as that of a parked step does."""
+
+
+class HandOverError(Exception):
+    """The run ends without a failure, and the coordinator launches another at once."""
+
+
+class Coordinator(Protocol):
+    """An exception from any method ends `Run.drive`, which raises it."""
+
+    has_live_waits: bool
+    """False once `listen` has met a node of release 0.6.0, where a wait begins only when its run has ended."""
+    supports_past_pivot: bool
+    """False if the latest `listen` has met a node of release 0.7.0 or earlier, which ignores that option."""
+    delayed_wait: str
+    """The wait that was over at the latest `listen` and that yields to new calls, or ""."""
+    launch_time: datetime | None
+    """When the function was first launched."""
+    create_time_us: int
+    """When the saga was created. A node of release 0.6.0 leaves it 0."""
+    retired_patches: Sequence[str]
+    """The part of the history that the function need not ask for."""
+    status: str | None
+    """The function's status, which travels with the run's requests."""
+    status_json: str
+    """The typed status whose class `status` names, or ""."""
+
+    def is_full(self) -> bool:
+        """Return whether the worker could start no other run of this function."""
+        ...
+
+    def is_same(self, recorded: HistoryStep, asked: StepRequest, /) -> Awaitable[bool]:
+        """Return whether a call repeats a recorded one, although its method or its bytes differ."""
+        ...
+
+    async def execute(self, asked: StepRequest, wait_s: float, /) -> HistoryStep | None:
+        """Record a step unless it is known. Return its outcome, or None if it has none yet. Safe to repeat."""
+        ...
+
+    async def ended_steps(self, outcome_count: int, /) -> list[str] | None:
+        """Long-poll for outcomes beyond this count, and return the names of their steps.
+
+        None means that each call must ask for itself: the saga rolls back, or the node has release 0.8.0 or earlier.
+        """
+        ...
+
+    async def add_patch(self, patch: Patch, /) -> None:
+        """Store a marker. Safe to repeat."""
+
+    async def listen(self, suspension: Suspension, wait_s: float, /) -> HistoryStep | None:
+        """Return the next outcome if it is that of a wait. With a `wait_s` of 0, first begin the listed waits."""
+        ...
+
+    async def keep_alive(self) -> None:
+        """Restart the idle timeout if that is due. The run calls this often."""

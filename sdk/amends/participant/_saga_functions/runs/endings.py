@@ -1,0 +1,140 @@
+"""Converts exceptions to the endings of runs. As for a handler, an exception's message is left out by default."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple, TypeAlias
+
+from amends._client.client_driven.effect import shorten
+from amends._definition.calls.unused_calls import unused_in_run
+from amends._shared.metadata import fit_metadata
+from amends._shared.saga_functions import FUNCTION_RAISED
+from amends.errors import (
+    AmendsError,
+    CoordinatorError,
+    DefinitionError,
+    StepFailed,
+    StepGivenUp,
+    UnreadableAnswerError,
+    WrongMessageError,
+)
+from amends.participant import _wire as wire
+from amends.participant._dispatch.errors.exception_summaries import origin_text
+from amends.participant.errors import Rejected, leaves_of
+from amends.v1.saga_pb2 import Failure
+from amends.v1.saga_service_pb2 import EndRunRequest
+
+_WITHOUT_PAYLOADS = (CoordinatorError, DefinitionError, UnreadableAnswerError, WrongMessageError)
+"""Their messages name steps, fields and types."""
+
+_MAX_CAUSES = 10  # A chain can have a cycle.
+
+UNUSED_CALL = "Calling %s only describes a call: to run it, pass it to saga.call(name, ...) or saga.pivot(name, ...)"
+
+
+class Rejecting(NamedTuple):
+    """The function has raised `cause`, which asks for a rollback."""
+
+    failure: Failure
+    cause: BaseException
+
+
+Ending: TypeAlias = "EndRunRequest | Rejecting | BaseException | None"
+"""The state of a run.
+
+| Value | State |
+|-|-|
+| None | The function is running |
+| `EndRunRequest` | It has returned this output |
+| `Rejecting` | It has asked for a rollback |
+| An `Exception` | The run has failed, or is handed over |
+| `CancelledError` | The run is closed |
+"""
+
+
+class RunFailedError(AmendsError):
+    """A run cannot go on, and its saga gets this reason and message. The function never sees this error."""
+
+    def __init__(self, reason: str, message: str, cause: BaseException | None = None) -> None:
+        super().__init__(f"{message} [{reason}]")
+        self.failure = Failure(reason=reason, message=shorten(message))
+        self.__cause__ = cause
+        self.bug: BaseException | None = None
+
+    def described_with(self, details: Callable[[BaseException], str]) -> Failure:
+        """Return the failure with the details of the function's own exception, if it raised one."""
+        if self.bug is None:
+            return self.failure
+        start, see_log, hint = self.failure.message.partition(wire.SEE_LOG)
+        return Failure(reason=self.failure.reason, message=shorten(f"{start}{details(self.bug)}{see_log}{hint}"))
+
+
+def raised(error: BaseException, where: str = "") -> RunFailedError:
+    """Describe an exception of the user's code."""
+    bugs = (leaf for leaf in leaves_of(error) if not isinstance(leaf, Rejected | StepFailed))
+    bug = next(bugs, error)
+    message = f"the function raised {type(bug).__name__}{origin_text(bug)}{where}{wire.SEE_LOG}"
+
+    # Python raises these for `await charge(payment)` and `charge(payment).receipt`.
+    if isinstance(bug, TypeError | AttributeError) and (unused := unused_in_run.get()):
+        _, method = unused[-1]
+        hint = UNUSED_CALL % method
+        bug.add_note(hint)
+        message += f". {hint}"
+
+    failed = RunFailedError(FUNCTION_RAISED, message, error)
+    failed.bug = bug
+    return failed
+
+
+def refused(error: Exception) -> RunFailedError:
+    """Describe why the SDK or the coordinator has refused what the function asked for."""
+    if isinstance(error, RunFailedError):
+        return error
+    if isinstance(error, _WITHOUT_PAYLOADS):
+        return RunFailedError(FUNCTION_RAISED, f"{type(error).__name__}: {error}", error)
+    return raised(error)
+
+
+def too_late(rejection: Failure, cause: BaseException) -> RunFailedError:
+    """Describe a rejection past the point of no return. The coordinator may park its step instead of the launch."""
+    message = f"the function cannot roll back past its point of no return: {rejection.reason}"
+    if rejection.step:
+        message += f". Catch StepFailed around step {rejection.step!r}"
+        if issubclass(type(cause), BaseExceptionGroup):
+            message += " with `except*`, because it is in an exception group"
+    error = RunFailedError(FUNCTION_RAISED, message, cause)
+    error.failure.step = rejection.step
+    return error
+
+
+def rejection_in(error: BaseException) -> Failure | None:
+    """Return the cause of a rollback. A group counts only if it holds nothing but rejections."""
+    leaves = list(leaves_of(error))
+    rejections = [leaf for leaf in leaves if isinstance(leaf, Rejected | StepFailed)]
+    if len(rejections) < len(leaves):
+        return None
+
+    first = rejections[0]
+    failure = Failure(
+        reason=wire.cut_utf8(first.reason, wire.REASON_LIMIT_BYTES).decode(),
+        message=wire.cut_utf8(first.message, wire.TEXT_LIMIT_BYTES).decode(),
+        metadata=fit_metadata(first.metadata, wire.METADATA_LIMIT_BYTES),
+    )
+    if isinstance(first, StepFailed):
+        failure.step = first.step
+        failure.status_code = first.status_code
+    else:
+        failure.step_given_up = _comes_from_outage(first)
+    return failure
+
+
+def _comes_from_outage(error: BaseException) -> bool:
+    """Whether a chain of `raise ... from` leads to a step that was given up."""
+    for _ in range(_MAX_CAUSES):
+        if error.__cause__ is None:
+            break
+        error = error.__cause__
+        if all(isinstance(leaf, StepGivenUp) for leaf in leaves_of(error)):
+            return True
+    return False

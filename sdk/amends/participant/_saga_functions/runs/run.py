@@ -1,0 +1,448 @@
+"""One run of a saga function.
+
+The function only asks for steps, and awaits their outcomes. `Run.drive` does everything else, one thing at a time, and
+lets the function go quiet in between. So the function sees the same sequence of events in every run:
+
+1. Outcomes are delivered in the order of their numbers, whether they come from the history or from a request.
+2. Nothing new is sent until the function has asked for the whole history. The markers of new patches go first.
+3. New steps are sent in the order in which they were asked for. One that passes the point of no return runs alone.
+4. The open waits are listed after each outcome, before new steps are sent, so that they race those steps.
+5. The run ends when the function has ended, or when it awaits only long waits and slow steps. That only saves memory.
+
+A task may also await something that is not a step, such as a thread. It could still ask for a step, so the run gives it
+`Run.idle_timeout_s` before it suspends or reports a mismatch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NoReturn
+
+from amends._client.client_driven.step_requests import StepRequests
+from amends._definition.declared.steps import StepKind
+from amends._shared.catalogue.entries.functions import ASYNCIO_TIMER, HALF_OF_STEP_LIMIT, OVERTAKEN_WAIT
+from amends._shared.saga_functions import (
+    FUNCTION_SILENT,
+    HISTORY_MISMATCH,
+    MAX_STEPS,
+    PATCH_SUFFIX,
+    RUN_IDLE_TIMEOUT_S,
+    STEP_CANCELLED,
+    signal_of,
+)
+from amends.errors import DefinitionError
+from amends.participant._saga_functions.runs.blocks import Blocks, current_blocks
+from amends.participant._saga_functions.runs.branches import Branches
+from amends.participant._saga_functions.runs.calls import Calls
+from amends.participant._saga_functions.runs.coordinator import STEP_WAIT_S, Coordinator
+from amends.participant._saga_functions.runs.differences import describe_difference
+from amends.participant._saga_functions.runs.endings import (
+    Ending,
+    Rejecting,
+    RunFailedError,
+    raised,
+    rejection_in,
+    too_late,
+)
+from amends.participant._saga_functions.runs.history import History
+from amends.participant._saga_functions.runs.mistakes import Mistakes
+from amends.participant._saga_functions.runs.steps import AskedCall, AskedWait
+from amends.participant._saga_functions.runs.waits import Waits
+from amends.v1.saga_definition_pb2 import STEP_KIND_WAIT
+from amends.v1.saga_service_pb2 import EndRunRequest, HistoryStep, Patch, Suspension, Wait
+
+SHORT_STAY_S = 1.0
+LONG_HISTORY = 100
+"""From this many outcomes on, a replay costs more than a short stay in memory."""
+IDLE_CHECK_S = 1.0
+"""A stall of the event loop counts as at most this much idle time, because the function could not run either."""
+MAX_LATE_STEPS = 100
+"""After its run, this many steps of a function raise. The next one blocks, to stop a loop with a bare `except`."""
+
+
+class Run:
+    """The state of one run. Call `drive` once, and then `close`."""
+
+    def __init__(
+        self, saga_id: str, history: Sequence[HistoryStep], coordinator: Coordinator, requests: StepRequests
+    ) -> None:
+        self.saga_id = saga_id
+        self.scope = requests.scope
+        # This lets `check_child` accept child sagas, which other client-driven sagas cannot have.
+        self.scope.is_function = True
+        self.branches = Branches(saga_id)
+        self.coordinator = coordinator
+        self.blocks = Blocks()
+
+        self.history = History(history)
+        self.mistakes = Mistakes(self.branches, self.history)
+        self.asked: dict[str, AskedCall | AskedWait] = {}
+        self.taken_counts = Counter[str]()  # by the signal's name
+        self._uncompared: deque[tuple[AskedCall, HistoryStep]] = deque()
+        self._unfinished: dict[AskedCall, None] = {}  # the recorded calls whose outcomes the function has yet to see
+        self._calls = Calls(coordinator, requests, self.history, self.blocks, self.branches.changed, self.end)
+        self._waits = Waits(coordinator, self._receive, self.end)
+        self._postponed: Suspension | None = None  # the ending of a run that stays for its next outcome
+
+        self._patches: dict[str, bool] = {}
+        self._unsent_patches: list[Patch] = []
+        self.retired_too_early = ""  # a patch whose old branch this saga may still need
+
+        self._ending: Ending = None
+        self._late_step_count = 0
+        self._idle_s = 0.0
+        self.idle_timeout_s: float = RUN_IDLE_TIMEOUT_S
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has failed or is closed. Until then, the tasks of a function that has ended may go on."""
+        return isinstance(self._ending, BaseException)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the function is past its history, and its run has not ended."""
+        return not (self.is_over or self.history.unasked) and self.history.seen_count >= self.history.recorded_count
+
+    @property
+    def time(self) -> datetime | None:
+        """The function's clock, if the coordinator supports it."""
+        launch_time = self.coordinator.launch_time
+        if launch_time is None or self.history.time is None:
+            return None
+        seconds, nanos = self.history.time
+        return max(launch_time, datetime.fromtimestamp(seconds, UTC).replace(microsecond=nanos // 1_000))
+
+    def ask(self, step: AskedCall | AskedWait) -> None:
+        """Take a step from the function."""
+        for block in current_blocks():
+            block.add(step)
+        self.asked[step.name] = step
+        self._idle_s = 0.0
+        self.branches.changed.set()
+
+        recorded = self.history.unasked.pop(step.name, None)
+        if isinstance(step, AskedWait):
+            step.wait.before_point_of_no_return = not (step.wait.past_pivot or self.history.has_seen_point_of_no_return)
+            self._waits.asked.append(step)
+            self._require_kind(recorded, "a sleep")
+        else:
+            self._require_kind(recorded, "an on_compensated step" if step.on_compensated else "a call")
+            self._calls.add(step, recorded)
+            if recorded is not None and not step.on_compensated:
+                self._unfinished[step] = None
+            if recorded is not None and not step.equals(recorded):
+                self._uncompared.append((step, recorded))
+
+    def _require_kind(self, recorded: HistoryStep | None, kind: str) -> None:
+        if recorded is not None and _kind_of(recorded) != kind:
+            raise self._changed(recorded.name, f"is {kind}, but the history has {_kind_of(recorded)}")
+
+    def is_patched(self, patch: Patch) -> bool:
+        """Return whether the saga has a marker, or gets it now because no earlier run has gone further."""
+        if patch.name not in self._patches:
+            marker = self.history.unasked.pop(patch.name + PATCH_SUFFIX, None)
+            is_marked = marker is not None or patch.name in self.coordinator.retired_patches
+            is_new = not is_marked and not self.history.unasked
+            self._patches[patch.name] = is_marked or is_new
+            if is_new:
+                self._unsent_patches.append(patch)
+            elif patch.retired and not is_marked:
+                self.retired_too_early = patch.name
+            self.branches.changed.set()
+        return self._patches[patch.name]
+
+    def end(self, ending: Ending) -> None:
+        """Note how the run ends, unless it is over. `drive` raises an ending that is an exception."""
+        if not self.is_over:
+            self._ending = ending
+            self.branches.changed.set()
+
+    async def check_running(self) -> None:
+        """Cancel the current task if the run has ended, so that no step of a `finally` block counts."""
+        if self.is_over:
+            self._late_step_count += 1
+            if self._late_step_count > MAX_LATE_STEPS:
+                await asyncio.Event().wait()
+            raise asyncio.CancelledError
+
+    async def drive(self, function: Callable[[], Awaitable[EndRunRequest]]) -> EndRunRequest:
+        """Run the function, and return an output, a rejection or a suspension."""
+        self.branches.start(self._invoke(function), f"the function of saga {self.saga_id}")
+        try:
+            while True:
+                await self.coordinator.keep_alive()
+                await self.branches.settle()
+                if (self.branches.has_timed_out or self.branches.timers) and self._check_timers():
+                    return EndRunRequest(suspension=self._postponed)
+                if isinstance(self._ending, BaseException):
+                    raise self._ending
+                self.blocks.require_ended_tasks()
+                if (ending := await self._advance()) is not None:
+                    return ending
+        finally:
+            # This keeps the traceback of a rejection alive. Its unused calls would otherwise count as dropped.
+            self._ending = asyncio.CancelledError(self._ending)
+            self.branches.cancel()
+            self._waits.reset()
+            self._calls.cancel()
+
+    async def close(self) -> None:
+        """Wait until the tasks of the run have ended."""
+        await self.branches.close()
+        if self._calls.running:
+            await asyncio.wait(self._calls.running.values())
+
+    async def _invoke(self, function: Callable[[], Awaitable[EndRunRequest]]) -> None:
+        try:
+            self.end(await function())
+        except BaseException as error:  # noqa: BLE001 - `Rejected` is no Exception, and `sys.exit` is a bug like any other
+            rejection = rejection_in(error)
+            self.end(raised(error) if rejection is None else Rejecting(rejection, error))
+
+    def _check_timers(self) -> bool:
+        """Warn of asyncio's timers, and return whether `asyncio.timeout` has cancelled a wait.
+
+        No replay would repeat that cancellation, so nothing after it counts.
+        """
+        if self.branches.has_fragile_timer:
+            awaited = (name for name, step in reversed(self.asked.items()) if self.branches.awaits(step.outcome))
+            self.mistakes.add(ASYNCIO_TIMER, next(awaited, None))
+
+        has_timed_out = self.branches.has_timed_out
+        self.branches.has_timed_out = False
+        for step in self._waits.asked:
+            # Each outcome resets the list, so no outcome has caused this cancellation.
+            if step.outcome.cancelled() and self._waits.listed is not None:
+                self.mistakes.add(ASYNCIO_TIMER, step.name)
+                return has_timed_out
+        return False
+
+    async def _advance(self) -> EndRunRequest | None:
+        """Do the next thing for a quiet function, or wait for a change."""
+        outcome = self.history.unseen.get(self.history.seen_count + 1)
+        if self._uncompared:
+            await self._compare(*self._uncompared.popleft())
+        elif outcome is not None and outcome.name in self.asked:
+            if not self._may_overtake(outcome) or await self._stays_idle():
+                self._deliver(outcome)
+        elif self.history.unasked:
+            if self.branches.are_blocked or await self._stays_idle():
+                self._report_unasked()
+        elif self._unsent_patches:
+            await self.coordinator.add_patch(self._unsent_patches.pop(0))
+        else:
+            return await self._advance_live()
+        return None
+
+    async def _compare(self, step: AskedCall, recorded: HistoryStep) -> None:
+        asked = self._calls.repeated_request(step)
+        if await self.coordinator.is_same(recorded, asked):
+            return
+
+        method = step.call.method
+        if method.full_name != recorded.method:
+            problem = f"calls {method.full_name}, but the history has another call, of {recorded.method}"
+            raise self._changed(step.name, problem)
+        fields = describe_difference(method.descriptor.input_type, recorded.request.value, asked.message.request.value)
+        raise self._changed(step.name, f"has another request than in the history{fields}")
+
+    def _may_overtake(self, outcome: HistoryStep) -> bool:
+        """Whether a task may be on its way to a step or a cancellation that came first in an earlier run."""
+        if outcome.rejection.reason == STEP_CANCELLED and not self.asked[outcome.name].outcome.cancelled():
+            return True
+        return self.history.follows_unasked_step(outcome) and self.branches.are_busy
+
+    def _receive(self, outcome: HistoryStep) -> None:
+        self.history.add(outcome)
+        self.branches.changed.set()
+
+    def _deliver(self, outcome: HistoryStep) -> None:
+        was_past_point_of_no_return = self.history.has_seen_point_of_no_return
+        self.history.mark_seen(outcome)
+        self.branches.are_reacting = True
+        if self.branches.failed and self.history.has_seen_point_of_no_return and not was_past_point_of_no_return:
+            # A function can still handle the failure of a `try_call` after its pivot.
+            handled = {
+                name for name, step in self.asked.items() if isinstance(step, AskedCall) and step.handles_failure
+            }
+            self.mistakes.check_failures(ignored=handled)
+        if len(self.asked) >= MAX_STEPS // 2 and HALF_OF_STEP_LIMIT not in self.mistakes.found:
+            self.mistakes.add_urgent(HALF_OF_STEP_LIMIT, outcome.name)
+        self._idle_s = 0.0
+        self._waits.reset()
+
+        step = self.asked[outcome.name]
+        if isinstance(step, AskedCall):
+            step.deliver(outcome)
+            self._unfinished.pop(step, None)
+            if step.is_unwanted:
+                self.mistakes.check_cancelled(step, outcome)
+            if step.kind is StepKind.PIVOT and self.history.has_seen_point_of_no_return:
+                self.mistakes.note_pivot(step, self._waits.asked)
+            return
+
+        self.mistakes.note_wait(outcome)
+        # Past the point of no return, such a wait ends only between two runs. So only recorded calls can be open.
+        if step.wait.before_point_of_no_return:
+            self.mistakes.check_early_wait(outcome, self._unfinished)
+        if (signal := signal_of(step.name)) and not outcome.HasField("rejection"):
+            if step.outcome.done():
+                raise self._changed(step.name, "has taken a signal, but this run cancelled it")
+            self.taken_counts[signal] += 1
+        if not step.outcome.done():
+            step.outcome.set_result(outcome)
+
+    def _report_unasked(self) -> NoReturn:
+        new = [name for name in self.asked if name not in self.history.positions]
+        if new:
+            instead = f"asked for {new[0]!r}"
+        elif self._ending is not None:
+            instead = "ended"
+        elif self.branches.are_busy:
+            raise _silent()
+        else:
+            instead = "waited for a later step"
+        raise self._changed(next(iter(self.history.unasked)), f"is in the history, but the function {instead} instead")
+
+    def _changed(self, step: str, problem: str) -> RunFailedError:
+        markers = [name for name in self.history.unasked if name.endswith(PATCH_SUFFIX)]
+        difference = f"step {step!r} {problem}"
+        if markers:  # Lists show only the first sentence, and it must not lead an operator to revert the patch.
+            call = f"saga.patched({markers[-1].removesuffix(PATCH_SUFFIX)!r})"
+            return RunFailedError(HISTORY_MISMATCH, f"this saga needs code that reaches {call}: {difference}")
+
+        advice = (
+            "Restore the code that began this saga, and put edits behind saga.patched()."
+            " Use saga.now() and saga.uuid(), and read other clocks and random values only in steps"
+        )
+        return RunFailedError(HISTORY_MISMATCH, f"{difference}. {advice}")
+
+    async def _advance_live(self) -> EndRunRequest | None:
+        if not isinstance(self._ending, Rejecting):
+            self._require_awaited()
+        elif self.history.is_past_point_of_no_return:
+            raise too_late(*self._ending)  # The coordinator would refuse this too, but it has no traceback to log.
+        else:
+            self._calls.drop_unsent()
+
+        self._postponed = None
+        if self._waits.asked and await self._list_waits():
+            return None
+        if self._waits.listed is None:
+            self._calls.send(None)
+        elif self._waits.would_be_overtaken and self._calls.are_in_progress:
+            problem = "past_pivot=True needs amends 0.8.0 on every coordinator node"
+            raise DefinitionError(f"{problem}, and so does a receive() beside a call")
+        elif self._calls.send(self.history.seen_count):
+            self.mistakes.add(OVERTAKEN_WAIT, self.coordinator.delayed_wait)
+
+        # A rollback deals with running steps itself, but a commit needs all their outcomes.
+        if isinstance(self._ending, Rejecting) and self._calls.exclusive is None:
+            return EndRunRequest(rejection=self._ending.failure)
+        if not self._calls.slow.issuperset(self._calls.running):
+            self._waits.poll()
+            await self.branches.changed.wait()
+            return None
+        return await self._end_when_idle()
+
+    async def _end_when_idle(self) -> EndRunRequest | None:
+        has_open_steps = bool(self._calls.running or self.history.unseen)
+        if isinstance(self._ending, EndRunRequest) and not has_open_steps:
+            if self.blocks.open or self.blocks.cancelled:
+                raise DefinitionError("the function returned while a task was in a savepoint: await or cancel it")
+            self._calls.require_cleanup()
+            return self._ending
+        if self._calls.are_in_progress and not has_open_steps:  # They are held, and no compensation is on its way.
+            if self.branches.are_busy and not await self._stays_idle():
+                return None
+            self._calls.require_cleanup()
+
+        suspension = self._waits.suspension(self.history.seen_count)
+        if not (has_open_steps or suspension.waits):
+            if await self._stays_idle():
+                raise _silent()
+            return None
+
+        self._postponed = suspension
+        return EndRunRequest(suspension=suspension) if await self._stays_idle(self._stay_s()) else None
+
+    async def _list_waits(self) -> bool:
+        """Send the open waits if the coordinator needs them now, and return whether they were sent."""
+        waits = self._waits
+        if self._ending is not None:
+            waits.asked.clear()
+        if self._calls.is_recording_on_compensated:
+            return False  # A refund must be recorded before a wait takes the payment.
+
+        suspension = waits.suspension(self.history.seen_count)
+        if waits.listed is None:
+            # A run that is about to end sends its waits with its ending.
+            is_needed = bool(waits.asked and (self._calls.are_in_progress or self._stay_s() or self._may_be_in_burst()))
+        else:
+            is_needed = suspension != waits.listed
+        if is_needed:
+            await waits.send(suspension)
+        return is_needed
+
+    def _may_be_in_burst(self) -> bool:
+        """Whether the function loops over signals, so that the next may be queued already and need no replay."""
+        is_loop = any(signal_of(step.name) in self.taken_counts for step in self._waits.asked)
+        return is_loop and not self.coordinator.is_full()
+
+    def _stay_s(self) -> float:
+        """Return how long a quiet run stays in memory. It holds one of its function's slots meanwhile."""
+        if self.branches.are_busy:
+            return self.idle_timeout_s
+        if not self.coordinator.has_live_waits:
+            return 0
+
+        # A wait from before the point of no return can end only after the run.
+        waits = [step.wait for step in self._waits.asked]
+        must_suspend = self.history.is_past_point_of_no_return and any(wait.before_point_of_no_return for wait in waits)
+        # A loop of short waits would keep its slot until it ends, while other sagas time out.
+        may_stay = not (must_suspend or self.coordinator.is_full())
+        if may_stay and any(map(self._is_short, waits)):
+            return STEP_WAIT_S
+
+        # A task that is not blocked has tasks of its own. It probably awaits those, but may await a thread instead.
+        is_replay_costly = may_stay and self.history.seen_count >= LONG_HISTORY
+        return SHORT_STAY_S if is_replay_costly or not self.branches.are_blocked else 0
+
+    def _is_short(self, wait: Wait) -> bool:
+        if wait.HasField("end_time") and self.time:
+            return wait.end_time.ToMilliseconds() / 1_000 - self.time.timestamp() < STEP_WAIT_S
+        return wait.HasField("timeout") and wait.timeout.seconds < STEP_WAIT_S
+
+    def _require_awaited(self) -> None:
+        for coroutine, name in self.branches.unawaited.items():
+            if coroutine() is None:
+                raise DefinitionError(f"step {name!r} was never awaited: write `await` before it")
+
+    async def _stays_idle(self, limit_s: float | None = None) -> bool:
+        """Return True once the function has had its time to ask for a step. Until then, wait briefly for a change."""
+        if self._idle_s >= (self.idle_timeout_s if limit_s is None else limit_s):
+            return True
+
+        self._waits.poll()
+        now = asyncio.get_running_loop().time
+        began_s = now()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(IDLE_CHECK_S):
+                await self.branches.changed.wait()
+        self._idle_s += min(now() - began_s, IDLE_CHECK_S) if self.branches.changed.is_set() else IDLE_CHECK_S
+        return False
+
+
+def _kind_of(recorded: HistoryStep) -> str:
+    if recorded.kind == STEP_KIND_WAIT:
+        return "a sleep"
+    return "an on_compensated step" if recorded.on_compensated else "a call"
+
+
+def _silent() -> RunFailedError:
+    message = f"the function asked for no step for {RUN_IDLE_TIMEOUT_S} s: use saga.sleep(), and do slow work in steps"
+    return RunFailedError(FUNCTION_SILENT, message)

@@ -1,0 +1,305 @@
+"""A step that a function has asked for, and the request that adds it to the saga."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from enum import Enum, auto
+from typing import Any
+
+from amends._client.client_driven.step_requests import CompensationOptions, Prepared, StepRequests, packed_request
+from amends._definition.calls.methods import Call, with_declared
+from amends._definition.declared.definition import duration_message
+from amends._definition.declared.steps import StepKind
+from amends._definition.options import OnUnknown, Retry, check_type
+from amends._definition.protos.descriptors import step_options
+from amends._shared.saga_functions import COMPENSATION_SUFFIX
+from amends.errors import DefinitionError
+from amends.participant._saga_functions.runs.branches import Branch, current_branch
+from amends.participant._saga_functions.runs.coordinator import StepRequest
+from amends.v1 import saga_definition_pb2
+from amends.v1.saga_definition_pb2 import ON_UNKNOWN_COMPENSATE, STEP_KIND_COMPENSATABLE, STEP_KIND_PIVOT
+from amends.v1.saga_service_pb2 import ExecuteStepRequest, HistoryStep, Wait
+
+_ROLLBACK_OPTIONS = {"compensation", "on_unknown", "settle_delay", *CompensationOptions.__annotations__}
+_LONG_BUDGET = timedelta(hours=1)
+LONG_RETRY = Retry(initial_delay=timedelta(seconds=1), maximum_delay=timedelta(minutes=1), total_timeout=_LONG_BUDGET)
+"""The coordinator's default for a call that must succeed."""
+
+
+class OnCancel(Enum):
+    """What happens to a call when the function cancels the task that awaits it.
+
+    | The step                                 | Before the point of no return | After it        |
+    |------------------------------------------|-------------------------------|-----------------|
+    | `pivot` or `retriable`                   | FINISH (1)                    | FINISH          |
+    | A read-only step                         | ABANDON                       | ABANDON         |
+    | `call` with `compensation=False`         | ABANDON                       | ABANDON         |
+    | `try_call` with `compensation=False`     | ABANDON                       | HOLD_OTHERS (2) |
+    | Another `try_call` or a savepoint's call | HOLD_OTHERS                   | HOLD_OTHERS     |
+    | Another `call`                           | WITHDRAW                      | WITHDRAW (3)    |
+
+    Except under ABANDON, the function must compensate a cancelled call that takes effect. Otherwise its run fails with
+    `STEP_CANCELLED`, at the point of no return or the commit. A `retriable` step is exempt.
+
+    1. A step that is cancelled before its turn is never sent.
+    2. In a savepoint, the rule is ABANDON.
+    3. The call has no compensation there, so its effect only causes a warning. So does its withdrawal.
+
+    Programs depend on every cell. If one surprises users, add a warning to `mistakes` and keep the outcome.
+    """
+
+    FINISH = auto()
+    """The call runs to its end."""
+    ABANDON = auto()
+    """The call is still sent, as in plain asyncio, and is withdrawn once it is slow. Its effect may stay."""
+    WITHDRAW = auto()
+    """The coordinator rejects the call at once if it cannot have run. Otherwise it runs to its end."""
+    HOLD_OTHERS = auto()
+    """As WITHDRAW, and no call that may pay is sent until this one has failed or the function compensates it."""
+
+
+def _new_future() -> asyncio.Future[HistoryStep]:
+    return asyncio.Future()
+
+
+@dataclass(eq=False, slots=True)
+class AskedWait:
+    """A sleep, or a wait for a signal."""
+
+    name: str
+    wait: Wait
+    outcome: asyncio.Future[HistoryStep] = field(default_factory=_new_future)
+    is_receive: bool = False  # If so, `wait.past_pivot` is set although the function did not pass it.
+
+    @classmethod
+    def of(cls, name: str, timeout: timedelta | None, end_time: datetime | None, *, past_pivot: bool) -> AskedWait:
+        check_type(f"step {name!r}: past_pivot", past_pivot, bool)
+        wait = Wait(step=name, timeout=duration_message(timeout), past_pivot=past_pivot)
+        if end_time is not None:
+            wait.end_time.FromDatetime(end_time)
+        return cls(name, wait)
+
+
+@dataclass(eq=False, slots=True)
+class AskedCall:
+    """A call of a method or a child saga.
+
+    Attributes:
+        handles_failure: Whether the function gets each failure as an exception, as in `try_call` or a savepoint.
+        is_in_block: Whether it belongs to a savepoint.
+        branch: The task that has asked for it.
+        outcome: What the function awaits. It is cancelled with the task that awaits it.
+        stored_kind: Its kind at the coordinator, once `Calls` has sent it. That holds even if the code has changed.
+        result: The outcome, once the run has delivered it.
+        is_discarded: Whether its savepoint is being undone, or has been.
+        compensator_count: How many calls of `compensate` are working on its name.
+        compensation: Set once the function has asked for it.
+    """
+
+    name: str
+    call: Call[Any, Any]
+    kind: StepKind
+    options: dict[str, Any]
+    on_compensated: bool = False
+    handles_failure: bool = False
+    is_in_block: bool = False
+    branch: Branch | None = field(default_factory=current_branch)
+
+    outcome: asyncio.Future[HistoryStep] = field(default_factory=_new_future)
+    stored_kind: saga_definition_pb2.StepKind.ValueType = STEP_KIND_COMPENSATABLE
+    result: HistoryStep | None = None
+    _watchers: tuple[asyncio.Future[HistoryStep], ...] = ()
+
+    is_discarded: bool = False
+    compensator_count: int = 0
+    compensation: AskedCompensation | None = None
+
+    def __post_init__(self) -> None:
+        # Only `call` and `try_call` have this option.
+        if self.call.method.has_nothing_to_undo and "compensation" in self.options:
+            self.options = with_declared(self.call.method, self.options)
+            if self.options.get("read_only"):
+                self.kind = StepKind.READ_ONLY
+
+    @property
+    def cancellation(self) -> OnCancel | None:
+        """Its cell in the table of `OnCancel`, once the function has cancelled it."""
+        if not self.outcome.cancelled():
+            return None
+        if self.is_irreversible:
+            return OnCancel.FINISH
+        # Past the point of no return, a `try_call` with `compensation=False` is stored as a pivot.
+        if self.is_harmless and (self.stored_kind != STEP_KIND_PIVOT or self.is_in_block):
+            return OnCancel.ABANDON
+        return OnCancel.HOLD_OTHERS if self.handles_failure else OnCancel.WITHDRAW
+
+    @property
+    def is_unwanted(self) -> bool:
+        """Whether the function has cancelled it, and it need not run to its end."""
+        return self.cancellation not in (None, OnCancel.FINISH)
+
+    @property
+    def is_lost_if_withdrawn(self) -> bool:
+        """Whether the function may count on its effect after cancelling it, because nothing would undo that effect."""
+        is_optional = self.handles_failure or self.kind is StepKind.READ_ONLY
+        return not is_optional and self.stored_kind != STEP_KIND_COMPENSATABLE
+
+    @property
+    def is_irreversible(self) -> bool:
+        return self.kind in (StepKind.PIVOT, StepKind.RETRIABLE) and not self.on_compensated
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether it cannot be the second of two payments, according to the function."""
+        return self.kind is StepKind.READ_ONLY or self.on_compensated or self.options.get("compensation") is False
+
+    @property
+    def may_be_permanent(self) -> bool:
+        """Whether it may have an effect that its savepoint could not undo."""
+        has_failed = self.result is not None and self.result.HasField("rejection")
+        return not (has_failed or self.is_harmless or self._has_compensation())
+
+    @property
+    def has_effect_to_read(self) -> bool:
+        """Whether it has left an effect that the function should know of. A retriable step succeeds in any case."""
+        if self.result is None or self.result.HasField("rejection"):
+            return False
+        if self.compensation or self.compensator_count or self.is_discarded:
+            return False
+        return self.stored_kind == STEP_KIND_PIVOT or not (self.is_harmless or self.kind is StepKind.RETRIABLE)
+
+    @property
+    def needs_cleanup(self) -> bool:
+        """Whether it was cancelled and has left an effect, which fails the run unless the function compensates it."""
+        if self.cancellation in (None, OnCancel.ABANDON):
+            return False
+        return self.has_effect_to_read and self.stored_kind in (STEP_KIND_COMPENSATABLE, STEP_KIND_PIVOT)
+
+    def deliver(self, outcome: HistoryStep) -> None:
+        self.result = outcome
+        for future in (self.outcome, *self._watchers):
+            if not future.done():
+                future.set_result(outcome)
+
+    def watch(self) -> asyncio.Future[HistoryStep]:
+        """Return another future of the outcome, which a task can cancel without cancelling the step."""
+        watcher = _new_future()
+        if self.result is None:
+            self._watchers += (watcher,)
+        else:
+            watcher.set_result(self.result)
+        return watcher
+
+    def equals(self, recorded: HistoryStep) -> bool:
+        """Compare the bytes. A call that differs may still be the same one, after a rename or an edit of its class."""
+        method = self.call.method
+        request = packed_request(self.name, method, self.call.template.literals)
+        return recorded.method == method.full_name and recorded.request.value == request.value
+
+    def request(self, requests: StepRequests, *, is_past_point_of_no_return: bool) -> StepRequest:
+        kind = self.kind
+        options: Any = dict(self.options)
+        is_child = self.call.method.child
+        # Only a child in `try_call` takes this option, so the checks that all children share must not see it.
+        trusts_child = self.handles_failure and is_child and options.get("on_unknown") is OnUnknown.COMPENSATE
+        if trusts_child:
+            del options["on_unknown"]
+
+        if is_past_point_of_no_return:
+            kind = self._kind_past_point_of_no_return()
+            options = self._options_past_point_of_no_return(kind, options)
+        elif self.handles_failure and not (self.is_harmless or self._has_compensation()):
+            raise DefinitionError(
+                f"before the point of no return, step {self.name!r} needs a compensation or read_only=True, because it"
+                " runs in try_call() or a savepoint. Use pivot() for a step that decides the saga, or run a pivot() or"
+                " a retriable() first. Pass compensation=False only if its effect may stay"
+            )
+
+        if self.on_compensated:
+            prepared = requests.on_compensated(self.name, self.call, options)
+        else:
+            compensation = options.pop("compensation", None)
+            lookup = options.pop("lookup", None)
+            prepared = requests.execute(self.name, self.call, None, compensation, lookup, options, kind=kind)
+
+        if trusts_child:
+            prepared.message.options.on_unknown = ON_UNKNOWN_COMPENSATE
+        if self.handles_failure:
+            prepared.message.tried = True
+        else:
+            prepared.message.function = True
+        if is_child:
+            # The step's options name the child saga, and a call cannot have both a saga and a method.
+            prepared.message.method = ""
+        return prepared
+
+    def _options_past_point_of_no_return(self, kind: StepKind, options: dict[str, Any]) -> dict[str, Any]:
+        if kind is not self.kind:
+            options = {option: value for option, value in options.items() if option not in _ROLLBACK_OPTIONS}
+
+        if kind is StepKind.RETRIABLE:
+            if options.pop("at_most_once", False):
+                problem = "follows the point of no return, so it can't be at_most_once"
+                raise DefinitionError(f"step {self.name!r} {problem}: use try_call()")
+        elif not self.call.method.child:
+            # The saga can no longer roll back, so the step gets the retry budget of a call that must succeed.
+            retry = options.get("retry") or self._default_retry()
+            options["retry"] = replace(retry, total_timeout=retry.total_timeout or _LONG_BUDGET)
+        return options
+
+    def _default_retry(self) -> Retry:
+        declared = self.call.method.retry or LONG_RETRY
+        if self.handles_failure:
+            return declared
+        # Giving up would leave a paid order to an operator, so the step's decorator can only extend the budget.
+        return replace(LONG_RETRY, total_timeout=max(declared.total_timeout or _LONG_BUDGET, _LONG_BUDGET))
+
+    def _kind_past_point_of_no_return(self) -> StepKind:
+        if self.kind is not StepKind.COMPENSATABLE:
+            return self.kind
+        if not self.handles_failure:
+            return StepKind.RETRIABLE
+        # A pivot's rejection is sealed, and its outcome is never guessed.
+        return self.kind if self._has_compensation() else StepKind.PIVOT
+
+    def _has_compensation(self) -> bool:
+        given = self.options["compensation"]
+        return bool(step_options(self.call.method.descriptor).compensation) if given is None else given is not False
+
+
+class AskedCompensation(AskedCall):
+    """The compensation of an earlier step. Its name says which."""
+
+    @property
+    def is_harmless(self) -> bool:
+        return True
+
+    def equals(self, recorded: HistoryStep) -> bool:
+        return True
+
+    def request(self, requests: StepRequests, *, is_past_point_of_no_return: bool) -> StepRequest:
+        return Prepared(ExecuteStepRequest(step=self.name.removesuffix(COMPENSATION_SUFFIX), compensate=True), None)
+
+
+class AskedReply(AskedCall):
+    """The answer to a question. The recorded one stands, so later code may reword it.
+
+    A coordinator of release 0.7.0 sends it to its method. With `handles_failure`, that call cannot end the saga.
+    """
+
+    _recorded: HistoryStep | None = None
+
+    def equals(self, recorded: HistoryStep) -> bool:
+        self._recorded = recorded
+        return True
+
+    def request(self, requests: StepRequests, *, is_past_point_of_no_return: bool) -> StepRequest:
+        # The fault matrix finds its calls through `requests`, and a reply has no call that it could fail.
+        prepared = super().request(
+            StepRequests(requests.scope.saga), is_past_point_of_no_return=is_past_point_of_no_return
+        )
+        if self._recorded is not None:
+            prepared.message.request.value = self._recorded.request.value
+        return prepared

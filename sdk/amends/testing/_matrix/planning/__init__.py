@@ -1,0 +1,1 @@
+"""Finds the cases that depend on a saga's paths and runs, and selects the cases to run."""

@@ -1,0 +1,97 @@
+"""Derives the cases of a saga function from the `Trace` of one run of its saga."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from amends._definition.declared.steps import StepKind, child_of
+from amends._definition.saga import timeout_of
+from amends._shared.saga_functions import LAUNCH_STEP
+from amends.testing._matrix.cases import BACK, EITHER, FORWARD, TRANSIENT_FAULTS, Cases, forced_rollback, lost_replies
+from amends.testing._matrix.checks.invariants import SUCCEEDED
+from amends.testing._matrix.injection import catalogue
+from amends.testing._matrix.injection.faults import ACTION
+from amends.testing._matrix.injection.traces import Trace
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from amends.testing._matrix.cases import AnyStep, FaultCase, InjectorFactory, Record
+
+
+LONGEST_OUTAGE = timedelta(hours=1)
+"""No participant stays down for a longer timeout, which would take many real seconds at each step."""
+
+
+class FunctionCases(Cases):
+    """The cases of one path through a saga function."""
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(record.saga, record)
+        self._actions_by_step = record.actions
+        self._tried = record.tried
+        self._compensated = record.compensated
+        if timeout_of(record.saga) > LONGEST_OUTAGE:
+            self._rollback_faults = (catalogue.SOFT_ABORT,)
+
+    def all(self) -> Iterator[FaultCase]:
+        yield self._replayed()
+        yield from super().all()
+
+    def following(self, new: Sequence[AnyStep]) -> Iterator[FaultCase]:
+        yield self._replayed()  # The function's own code differs on each path, even without new steps.
+        yield from super().following(new)
+
+    def may_branch_at(self, step: AnyStep, unseen: Sequence[AnyStep]) -> bool:
+        if self._actions_by_step.get(step.name) != SUCCEEDED or step.is_sleep:
+            return False
+        if (child := child_of(step)) and Cases(child.saga).any_rollback() is None:
+            return False
+        return not step.has_action or self._may_fail(step)
+
+    def any_rollback(self) -> InjectorFactory:
+        """Roll back once the function has added all its `on_compensated` steps."""
+        steps = self._saga.steps_once_compensated
+        return forced_rollback(steps[-1].name if steps else LAUNCH_STEP)
+
+    def _rolled_back(self, step: AnyStep) -> InjectorFactory:
+        """Lead to the step's compensation. Past the point of no return, only an unknown outcome can force it."""
+        if step.name in self._compensated:
+            return tuple
+        return forced_rollback(step.name) if self._can_roll_back(step) else lost_replies(step)
+
+    def _of_step(self, step: AnyStep) -> Iterator[FaultCase]:
+        rivals = self._saga.rivals.get(step.name, []) if isinstance(self._saga, Trace) else []
+        if any(self._actions_by_step.get(rival) != "DROPPED" for rival in rivals if rival != step.name):
+            return  # The cases of a `receive` belong to the wait that has ended it.
+
+        handles_failure = step.name in self._tried
+        if handles_failure and not self._can_roll_back(step):
+            yield from (replace(case, ends=FORWARD) for case in super()._of_step(step))
+            return
+
+        # The function decides what follows a rejection, a timeout or an exhausted retry limit.
+        for case in super()._of_step(step):
+            is_survived = case.fault in TRANSIENT_FAULTS and self._outlasts_faults(step)
+            if not is_survived and self._can_roll_back(step):
+                yield replace(case, ends=case.ends | EITHER)
+            elif step.name in self._compensated:
+                yield replace(case, ends=case.ends | {self._end})
+            else:
+                yield case
+
+        if step.kind is StepKind.PIVOT and not child_of(step):
+            yield self._case(step, ACTION, catalogue.ABORTED_THEN_REJECTED, BACK | ({self._end} - EITHER))
+
+    def _may_fail(self, step: AnyStep) -> bool:
+        return step.name in self._tried or self._can_roll_back(step)
+
+    def _can_roll_back(self, step: AnyStep) -> bool:
+        """A rejected pivot is no point of no return. A read-only step may run beside the first retriable one."""
+        if step.begins_once_compensated or step.kind is StepKind.RETRIABLE:
+            return False
+        earlier = self._saga.steps[: self._saga.steps.index(step)]
+        kinds = {other.kind for other in earlier if not self._rejected(other)}
+        return kinds.isdisjoint((StepKind.PIVOT, StepKind.RETRIABLE))
