@@ -40,6 +40,7 @@ from amends._shared.saga_functions import LAUNCH_STEP, REPLY_INFIX, STATUS_LIMIT
 from amends._shared.tracing import record_exception, wants_exception_details
 from amends.errors import DefinitionError, StepGivenUp, StepRejected
 from amends.participant._dispatch.tracing import SAGA_ID
+from amends.participant._runs.running_saga import _StepGivenUpAsRejected
 from amends.participant._saga_functions.api.inbox import Inbox
 from amends.participant._saga_functions.api.misuse import failing, refuse_keywords, step_method
 from amends.participant._saga_functions.api.savepoints import Savepoint, compensate_each, succeeded_of
@@ -62,13 +63,6 @@ _NO_COMPENSATION = (
 
 _log = logging.getLogger("amends.function")
 _tracer = trace.get_tracer("amends.function")
-
-
-class _StepGivenUpAsRejected(StepGivenUp, StepRejected):
-    """Outside `try_call`, `except StepRejected` also catches a step that was given up, as it did in release 0.6.0.
-
-    Keep this name. A function may have put the error's `repr` into a request, which every replay must repeat.
-    """
 
 
 @contextmanager
