@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from amends_coordinator.core.budget import sent_us
 from amends_coordinator.core.future_times import SKEW_US
+from amends_coordinator.core.retries.budget import sent_us
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.budget import Charge
     from amends_coordinator.core.draft import Draft
     from amends_coordinator.core.model.saga import Intent
+    from amends_coordinator.core.retries.budget import Charge
 
 
 def with_skipped_retries(draft: Draft, intent: Intent, charged: Charge, *, repeats_for_us: float) -> Charge:

@@ -18,14 +18,13 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.assumptions import Assumption
-from amends_coordinator.core.budget import backoff_us
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.explanations.assumptions import Assumption
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.lost_outcomes import child_with_lost_outcome, lost_outcome_letter
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.links import LOST_OUTCOME, ChildFacts, Links, Parent, derived_id
 from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
@@ -39,12 +38,13 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
+from amends_coordinator.core.retries.budget import backoff_us
 from amends_coordinator.core.settle import failure_of, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.commands import ChildReport
     from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.commands import ChildReport
     from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, SagaId, StepName
     from amends_coordinator.core.model.plan import ChildPlan, StepPlan
     from amends_coordinator.core.model.saga import DeadLetter, Failure, Intent, Saga

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.assumptions import Assumption, with_assumption
-from amends_coordinator.core.distrust import explained_error
+from amends_coordinator.core.explanations.assumptions import Assumption, with_assumption
+from amends_coordinator.core.explanations.distrust import explained_error
 from amends_coordinator.core.guards import REFUSALS, is_suspended
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import LAUNCH, FunctionPlan, StepRole

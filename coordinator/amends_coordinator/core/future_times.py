@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.assumptions import Assumption
+from amends_coordinator.core.explanations.assumptions import Assumption
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import PollPlan
 from amends_coordinator.core.model.states import Direction, IntentState, StepKind

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import children, guards
 from amends_coordinator.core.abort import abort_failure
-from amends_coordinator.core.commands import ChildReport, CommandRefusedError
 from amends_coordinator.core.ignored_signals import with_ignored_signals
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.commands import ChildReport, CommandRefusedError
 from amends_coordinator.core.model.links import Links, Parent, derived_id
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.text import clean_text

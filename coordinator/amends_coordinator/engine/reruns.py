@@ -1,10 +1,10 @@
-"""Finds the reruns of a saga in the ledger. `core.reruns` has their rules."""
+"""Finds the reruns of a saga in the ledger. `core.operations.reruns` has their rules."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core import reruns
+from amends_coordinator.core.operations import reruns
 from amends_coordinator.ports.ledger import UnreadableSagaError
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from amends_coordinator.auth.errors import (
     PermissionDeniedError,
     UnauthenticatedError,
 )
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.definitions.errors import InvalidDefinitionError, PayloadError, Violation, listing, quote
 from amends_coordinator.engine.registry.errors import (
     DescriptorConflictError,

@@ -1,10 +1,10 @@
-"""Reads the records that `core.given_up` needs beyond a saga's row."""
+"""Reads the records that `core.explanations.given_up` needs beyond a saga's row."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.given_up import failed_action, judge, judge_without_records
+from amends_coordinator.core.explanations.given_up import failed_action, judge, judge_without_records
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -4,7 +4,7 @@ A claim measures sagas before it loads them, and loads a few megabytes at a time
 does not fit in `amends_large_saga`, so that later claims reach the small sagas behind it quickly.
 
 After a restore, `amends_paused_saga` lists the sagas that no node may claim. Once the operator releases the hold, each
-claim takes a batch of them, moves their timers with `core.restore`, and deletes their rows from that table.
+claim takes a batch of them, moves their timers with `core.operations.restore`, and deletes their rows from that table.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from enum import StrEnum, auto
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.events import EventContext
-from amends_coordinator.core.restore import resume_paused
+from amends_coordinator.core.operations.restore import resume_paused
 from amends_coordinator.ports.ledger import Claimed, Write
 from amends_coordinator.ports.ledger.waiting import WaitKind
 from amends_coordinator.sizes import LARGE_BYTES

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.assumptions import Explanation, explain_assumptions
+from amends_coordinator.core.explanations.assumptions import Explanation, explain_assumptions
 from amends_coordinator.core.model.reports import STOPPED
 from amends_coordinator.core.model.states import IntentState, Outcome
 from amends_coordinator.telemetry.logs import LogTelemetry

@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
-from amends_coordinator.core.assumptions import explain_assumptions
-from amends_coordinator.core.distrust import explained_error, is_distrusted
+from amends_coordinator.core.explanations.assumptions import explain_assumptions
+from amends_coordinator.core.explanations.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.guards import lost_fields
 from amends_coordinator.core.model.saga import POLLING

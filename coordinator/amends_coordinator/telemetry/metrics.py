@@ -13,8 +13,8 @@ from opentelemetry.metrics import CallbackOptions, Observation
 
 from amends_coordinator.core.client_driven import IDLE_TIMEOUT
 from amends_coordinator.core.decide import TIMED_OUT
+from amends_coordinator.core.explanations.given_up import FUNCTION_GAVE_UP_CODE
 from amends_coordinator.core.functions.signals import untaken_signals
-from amends_coordinator.core.given_up import FUNCTION_GAVE_UP_CODE
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.saga import BENIGN_OUTCOMES
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState

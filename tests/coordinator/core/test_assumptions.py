@@ -3,8 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.assumptions import MAX_ASSUMPTIONS, Assumption, explain_assumptions, with_assumption
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.explanations.assumptions import (
+    MAX_ASSUMPTIONS,
+    Assumption,
+    explain_assumptions,
+    with_assumption,
+)
 from amends_coordinator.core.model.events import Delivered
 from amends_coordinator.core.model.links import Check, Links
 from amends_coordinator.core.model.states import SagaState

@@ -8,12 +8,12 @@ import pytest
 from msgspec import structs
 
 from amends_coordinator.core.children import parent_link, with_links
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import Terminate
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.commands import Terminate
 from amends_coordinator.core.model.events import Woken
 from amends_coordinator.core.model.links import MAX_ID_LENGTH, Parent, derived_id
 from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import at, child, pivot, read, retriable, saga_of, step, undone_by_child
 from tests.support.core.stories import play
 

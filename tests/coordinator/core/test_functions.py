@@ -12,8 +12,11 @@ from msgspec import structs
 from amends._shared import saga_functions
 from amends._shared.definitions import child_sagas
 from amends_coordinator.core import children
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import (
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.functions import runs, steps
+from amends_coordinator.core.model import client
+from amends_coordinator.core.model.client import LAUNCH, AddStep, EndRun, RunError, RunOutput, StepRole, Suspension
+from amends_coordinator.core.model.commands import (
     CommandRefusedError,
     DeferAbort,
     ResolveDeadLetter,
@@ -21,15 +24,12 @@ from amends_coordinator.core.commands import (
     Signal,
     Terminate,
 )
-from amends_coordinator.core.decide import decide
-from amends_coordinator.core.functions import runs, steps
-from amends_coordinator.core.model import client
-from amends_coordinator.core.model.client import LAUNCH, AddStep, EndRun, RunError, RunOutput, StepRole, Suspension
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
 from amends_coordinator.core.model.links import Parent
 from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
 from amends_coordinator.core.model.states import ACTION, Resolution
-from amends_coordinator.core.restore import FUNCTION_OVERDUE, resume_paused
+from amends_coordinator.core.operations.command_rules import decide_command
+from amends_coordinator.core.operations.restore import FUNCTION_OVERDUE, resume_paused
 from tests.support.core.functions import added_call, added_wait, function_of
 from tests.support.core.sagas import SECOND, at, child, pivot, read, retriable, retry
 from tests.support.core.stories import answer

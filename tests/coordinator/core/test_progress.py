@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import RunNow
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.commands import RunNow
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import Direction, SagaState
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import SECOND, at, saga_of, step
 from tests.support.core.stories import answer
 

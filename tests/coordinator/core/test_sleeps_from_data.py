@@ -9,7 +9,7 @@ import pytest
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import Adopted
 from amends_coordinator.core.model.plan import NO_CALL, SleepPlan, StepPlan
-from amends_coordinator.core.restore import resume_paused
+from amends_coordinator.core.operations.restore import resume_paused
 from tests.support.core.sagas import SECOND, at, pivot, read, saga_of, step
 from tests.support.core.stories import play
 

@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 
 from amends import Saga
-from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.barrier import KEY_REUSED
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import Outcome, Resolution, SagaState
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import ACTION, IntentState, Resolution, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, trace_of
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError

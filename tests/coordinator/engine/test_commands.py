@@ -10,8 +10,8 @@ import pytest
 
 from amends import Retry, Saga
 from amends._definition.options import Guarantee, OnUnknown
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import DeadLetterId, SagaId
 from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState
 from amends_coordinator.engine.commands import MAX_CONFLICTS

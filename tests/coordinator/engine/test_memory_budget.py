@@ -6,8 +6,8 @@ from contextlib import nullcontext
 import pytest
 
 from amends import Retry, Saga
-from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import Outcome, SagaState
 from amends_coordinator.sizes import saga_bytes
 from scenario.v1.scenario_pb2 import DoResponse, ScenarioInput

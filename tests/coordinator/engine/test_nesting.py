@@ -8,7 +8,7 @@ import pytest
 
 from amends import Retry, Saga
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.engine import StoppingError
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope

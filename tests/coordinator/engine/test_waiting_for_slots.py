@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from amends import Retry, Saga
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
 from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach

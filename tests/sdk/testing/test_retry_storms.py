@@ -11,7 +11,7 @@ import pytest
 
 from amends import Retry, RunningSaga, Service, StepGivenUp, TryLater
 from amends.testing import Rehearsal, monotonic, run
-from amends_coordinator.core import budget
+from amends_coordinator.core.retries import budget
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -36,8 +36,10 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import children
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import (
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, AttemptResult, classify
+from amends_coordinator.core.model.commands import (
     ChildReport,
     Command,
     CommandRefusedError,
@@ -48,9 +50,6 @@ from amends_coordinator.core.commands import (
     RunNow,
     Terminate,
 )
-from amends_coordinator.core.decide import decide
-from amends_coordinator.core.index.view import SagaView
-from amends_coordinator.core.model.answer import EXECUTED_TRAILER, SEALED_TRAILER, AttemptResult, classify
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.events import (
     Adopted,
@@ -77,6 +76,7 @@ from amends_coordinator.core.model.links import ChildFacts
 from amends_coordinator.core.model.reports import Progress
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import Direction, Outcome, Resolution
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import SECOND, at
 
 WHEN = re.compile(r"\[([\d.]+)s\] (.*)")

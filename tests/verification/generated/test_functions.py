@@ -17,7 +17,8 @@ from amends.participant._saga_functions.api import savepoints
 from amends.participant._saga_functions.runs import blocks
 from amends.participant._saga_functions.runs.run import Run
 from amends.participant._saga_functions.runs.steps import AskedWait
-from amends_coordinator.core import given_up, guards
+from amends_coordinator.core import guards
+from amends_coordinator.core.explanations import given_up
 from amends_coordinator.core.functions import tries
 from amends_coordinator.core.settle import action_of
 from amends_coordinator.core.transitions import IntentMove

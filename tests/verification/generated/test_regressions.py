@@ -3,7 +3,8 @@
 import pytest
 
 from amends.participant._dispatch.python_steps import declared_barriers
-from amends_coordinator.core import children, decide, flow, guards, restore
+from amends_coordinator.core import children, decide, flow, guards
+from amends_coordinator.core.operations import restore
 from amends_coordinator.engine.execution import requests
 from tests.support.generated.scenario import HANDLER, NEVER, CallFault, Command, Incident, Run, Saga, Scenario, Step
 from tests.verification.generated.simulation import simulate

@@ -1,6 +1,7 @@
 """The guards of client-driven sagas that the tests break, each with the invariant that must then fail."""
 
-from amends_coordinator.core import client_driven, guards, restore
+from amends_coordinator.core import client_driven, guards
+from amends_coordinator.core.operations import restore
 
 CLIENT_RULES = (
     (guards, "is_current_driver", True, "S9"),

@@ -9,12 +9,12 @@ from random import Random
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import ChildReport, Command, CommandRefusedError, ReportChildren
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan, ClientSession, Commit, Report, StepRole
+from amends_coordinator.core.model.commands import ChildReport, Command, CommandRefusedError, ReportChildren
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, Outcome, StepKind
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import saga_of, step
 from tests.verification.model.answers import ANSWERS, NOT_SENT, OK, REFUSED_SEALED, UNKNOWN
 from tests.verification.model.explore import child, inputs

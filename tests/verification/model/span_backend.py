@@ -10,10 +10,10 @@ from types import SimpleNamespace
 
 from opentelemetry.sdk.resources import Resource
 
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import RetryDeadLetter
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.commands import RetryDeadLetter
 from amends_coordinator.core.model.events import AttemptEnded, Woken
+from amends_coordinator.core.operations.command_rules import decide_command
 from amends_coordinator.core.tracing import EXPORTED_STATES
 from amends_coordinator.ports.ledger import NodeRow
 from amends_coordinator.telemetry.tracing import SagaTraces

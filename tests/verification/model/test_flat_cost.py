@@ -5,15 +5,15 @@ from dataclasses import replace as with_fields
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.core.blocked_calls.outages import waits_only_for_calls
 from amends_coordinator.core.children import with_links
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import ChildReport, Command, ReportChildren, RetryDeadLetter
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan, ClientSession, StepRole
+from amends_coordinator.core.model.commands import ChildReport, Command, ReportChildren, RetryDeadLetter
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import FailurePolicy, StepKind
-from amends_coordinator.core.outages import waits_only_for_calls
+from amends_coordinator.core.operations.command_rules import decide_command
 from amends_coordinator.engine.execution.quota_keys import pending_keys
 from amends_coordinator.ledger.sql.encode import write_rows
 from amends_coordinator.ports.ledger import Write

@@ -19,7 +19,6 @@ from msgspec import structs
 from amends_coordinator.core import (
     backward,
     barrier,
-    budget,
     children,
     decide,
     draft,
@@ -30,17 +29,18 @@ from amends_coordinator.core import (
     locks,
     long_steps,
     lost_outcomes,
-    outages,
-    restore,
     settle,
 )
-from amends_coordinator.core import command_rules as operate
+from amends_coordinator.core.blocked_calls import outages
 from amends_coordinator.core.functions import launches, signals, steps, waits
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.events import AttemptEnded
 from amends_coordinator.core.model.plan import StepPlan
 from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
+from amends_coordinator.core.operations import command_rules as operate
+from amends_coordinator.core.operations import restore
+from amends_coordinator.core.retries import budget
 from amends_coordinator.core.transitions import IntentMove
 from tests.verification.model.client_rules import CLIENT_RULES, RESTORE_RULES
 from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries

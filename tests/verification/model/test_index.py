@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core import decide
+from amends_coordinator.core.blocked_calls.outages import waits_only_for_calls
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
 from amends_coordinator.core.model.layered_map import FlatMap
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import StepKind
-from amends_coordinator.core.outages import waits_only_for_calls
 from tests.support.core.functions import function_of
 from tests.support.core.sagas import saga_of, step
 from tests.verification.model.histories import History

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.events import Adopted, Started, Woken
 from amends_coordinator.telemetry import tracing
 from amends_coordinator.telemetry.tracing import INTERRUPTED

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.events import Adopted, Started, Woken
 from amends_coordinator.core.tracing import EXPORTED_STATES
 from tests.support.core.sagas import retry, saga_of, step

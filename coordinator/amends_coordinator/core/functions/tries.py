@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.assumptions import assumption_of_undo
 from amends_coordinator.core.client_driven import plan_of
+from amends_coordinator.core.explanations.assumptions import assumption_of_undo
 from amends_coordinator.core.functions.launches import change_state, state_of
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
 from amends_coordinator.core.settle import action_of, new_intent, schedule_retry

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.budget import stalled, unanswered
 from amends_coordinator.core.index.timelines import Timelines
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState, Outcome
+from amends_coordinator.core.retries.budget import stalled, unanswered
 
 if TYPE_CHECKING:
     from amends_coordinator.core.index.source import SagaRows

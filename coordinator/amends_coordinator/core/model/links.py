@@ -63,8 +63,9 @@ class Links(Struct, frozen=True, kw_only=True):
         ancestors: The definition names of the sagas above a child. A hold on any of them covers it.
         undo_keys: The idempotency keys of the calls by which the ancestors undo this saga once it has committed.
         is_held: The saga started under a hold, and its timeout has not begun.
-        original: Set if the saga is a rerun. See `core.reruns`.
-        assumptions: Why the saga is unproven, as pairs of an assumption's name and a step. See `core.assumptions`.
+        original: Set if the saga is a rerun. See `core.operations.reruns`.
+        assumptions: Why the saga is unproven, as pairs of an assumption's name and a step. See
+            `core.explanations.assumptions`.
         check: Set if an operator has checked the saga since its last assumption.
 
     An older node drops the attributes that it does not know, and runs the saga by its own rules.

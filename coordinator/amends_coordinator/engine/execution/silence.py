@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from amends_coordinator.core.budget import NO_ANSWER_CODES
 from amends_coordinator.core.model.states import Outcome
+from amends_coordinator.core.retries.budget import NO_ANSWER_CODES
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from amends_coordinator.core.client_driven import has_live_run
-from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.events import ClientRequested
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.ports.ledger import LedgerUnavailableError

@@ -12,8 +12,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.client import ClientPlan, StepRole
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import Instant, StepName, declared_name, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, ForEachPlan, UnreadableResponseError
 from amends_coordinator.core.model.states import ACTION, PENDING, RUNNING, Direction, IntentState

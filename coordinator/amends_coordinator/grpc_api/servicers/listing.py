@@ -12,12 +12,12 @@ from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX, descendan
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Saga
-from amends_coordinator.core import reruns
-from amends_coordinator.core.given_up import judge
+from amends_coordinator.core.explanations.given_up import judge
 from amends_coordinator.core.model.client import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.locks import Lock, LockId
 from amends_coordinator.core.model.plan import CHILD_PREFIX
+from amends_coordinator.core.operations import reruns
 from amends_coordinator.grpc_api.activity import activity, last_error
 from amends_coordinator.grpc_api.given_up import given_up_ids
 from amends_coordinator.grpc_api.mapping import STATES_BY_NUMBER, definition_message, explain_wait, write_summary

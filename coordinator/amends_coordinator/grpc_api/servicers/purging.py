@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.grpc_api.errors import SagaNotFoundError
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Handles `RerunSaga`, by the rules of `core.reruns`."""
+"""Handles `RerunSaga`, by the rules of `core.operations.reruns`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from msgspec import structs
 
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.auth.audit import audit_entry
-from amends_coordinator.core import reruns
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.operations import reruns
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.versions.stored_inputs import carried_input
 from amends_coordinator.engine.reruns import latest_run, shown_rerun_id

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends_coordinator.core import reruns, restore
 from amends_coordinator.core.abort import accept_abort
 from amends_coordinator.core.model.client import FunctionPlan
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, RECOVERY_FORMAT, DeadLetter, IndexedIntents
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.operations import reruns, restore
 from amends_coordinator.ledger.letter_groups import merge_groups
 from amends_coordinator.ledger.memory.store import MemoryAccess, goes_first, merged, outline
 from amends_coordinator.ports.ledger import (

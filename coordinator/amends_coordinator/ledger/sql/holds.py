@@ -40,7 +40,7 @@ _OWNER_MAY_BE_DEAD = exists().where(
     or_(_NODE.c.heartbeat_time.is_(None), _NODE.c.heartbeat_time <= _PAUSED.c.paused_time),
 )
 _MUST_PAUSE = (schema.ACTIVE, "attention_required AND state = 'COMPENSATED'")
-"""`core.restore.must_pause`, as one condition for each partial index."""
+"""`core.operations.restore.must_pause`, as one condition for each partial index."""
 _ANY_PAUSED = select(_PAUSED.c.saga_id).where(~_IS_RESTORING).limit(1)
 
 

@@ -67,7 +67,8 @@ class SagaFilter:
     `parent_id` relies on each child having a `derived_id`. A purged saga keeps its parent. `lock_id` selects the queue
     of a lock, in its own order, and excludes `parent_id`. With `any_lock_value`, the remaining sagas in the other
     queues of the lock's name follow, with the oldest first. `failure_step` also matches the items of a fan-out.
-    `may_be_given_up` applies the function of that name in `core.given_up`, and the caller judges the sagas that remain.
+    `may_be_given_up` applies the function of that name in `core.explanations.given_up`, and the caller judges the
+    sagas that remain.
     `failing_method` selects the sagas that the method holds up (see `failed_calls`), given its `method_queues`.
     `unchecked` selects the unproven sagas that have no `Saga.check`.
     """

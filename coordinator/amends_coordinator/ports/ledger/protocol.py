@@ -240,8 +240,9 @@ class Ledger(DeploymentStore, ClusterStore, HoldStore, OperatorStore, Protocol):
 
         One claim loads a few megabytes, or one larger saga. A large saga that does not fit delays only large ones.
 
-        Once the hold that paused them is gone, up to `limit` paused sagas are first resumed with `core.restore`. One
-        stays paused until its owner has been fenced or has written a heartbeat, so that it loses no time to a lease.
+        Once the hold that paused them is gone, up to `limit` paused sagas are first resumed with
+        `core.operations.restore`. One stays paused until its owner has been fenced or has written a heartbeat, so that
+        it loses no time to a lease.
         """
         ...
 

@@ -7,10 +7,10 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core import reruns
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.saga import LOCK_FORMAT
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.operations import reruns
 from amends_coordinator.ports.ledger import OriginalAbortedError, RerunStart
 from tests.support.ledger.commands import cause, entry, put, write
 from tests.support.ledger.sagas import NODE, after, new, saga

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from amends import Saga
-from amends_coordinator.core.commands import CommandRefusedError
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.factory import dialect_of, sqlite_file

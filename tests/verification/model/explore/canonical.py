@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.budget import unanswered
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.locks import GRANTED_TIMEOUT_US
 from amends_coordinator.core.model.answer import CONFLICT
@@ -30,6 +29,7 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
+from amends_coordinator.core.retries.budget import unanswered
 from tests.verification.model.explore.locking import BLOCKERS, has_grant_deadline
 from tests.verification.model.explore.shapes import FAR_US, GRACE_US, REDEPLOYED, TICK_US
 

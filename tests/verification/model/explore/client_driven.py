@@ -17,8 +17,6 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.client_driven import is_abandoned
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Terminate
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.client import (
@@ -31,9 +29,11 @@ from amends_coordinator.core.model.client import (
     Resume,
     StepRole,
 )
+from amends_coordinator.core.model.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Terminate
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, EventContext, Started, Woken
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, OnUnknown, Outcome, Resolution
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import SECOND, pivot, read, retriable, retry, saga_of, step
 from tests.verification.model.explore import queueing
 from tests.verification.model.explore.explorer import Findings

@@ -17,8 +17,11 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import children
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import (
+from amends_coordinator.core.decide import OVERDUE_US, decide
+from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import AddedStep, AddStep, Commit, Report, StepRole
+from amends_coordinator.core.model.commands import (
     ChildReport,
     Command,
     CommandRefusedError,
@@ -27,10 +30,6 @@ from amends_coordinator.core.commands import (
     RetryDeadLetter,
     Terminate,
 )
-from amends_coordinator.core.decide import OVERDUE_US, decide
-from amends_coordinator.core.index.view import SagaView
-from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import AddedStep, AddStep, Commit, Report, StepRole
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
@@ -44,6 +43,7 @@ from amends_coordinator.core.model.instructions import Deliver
 from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import Outcome, Resolution, SagaState
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import DEFINITION, saga_of
 from tests.verification.model.answers import OK, REFUSED, UNKNOWN
 from tests.verification.model.explore import child as model

@@ -4,9 +4,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import Command, Signal
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.commands import Command, Signal
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.events import EventContext, Woken
 from amends_coordinator.core.model.ids import declared_name
@@ -21,6 +20,7 @@ from amends_coordinator.core.model.plan import (
 )
 from amends_coordinator.core.model.saga import STEP_DONE, Intent, Saga
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.verification.model.explore.rules import Move
 from tests.verification.model.explore.shapes import FAR_US, unreadable
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from amends_coordinator.core import barrier, locks, restore
+from amends_coordinator.core import barrier, locks
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import (
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.commands import (
     ChildReport,
     Command,
     CommandRefusedError,
@@ -24,7 +24,6 @@ from amends_coordinator.core.commands import (
     ReportChildren,
     Signal,
 )
-from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, BindingFailed, Event, Started, Woken
 from amends_coordinator.core.model.ids import Instant, SagaId, declared_name
@@ -32,6 +31,8 @@ from amends_coordinator.core.model.instructions import IgnoreLateAnswer
 from amends_coordinator.core.model.links import Check, Links
 from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState, Resolution, SagaState
+from amends_coordinator.core.operations import restore
+from amends_coordinator.core.operations.command_rules import decide_command
 from amends_coordinator.core.transitions import IllegalTransitionError
 from tests.verification.model.answers import OK
 from tests.verification.model.explore import inputs, locking, queueing

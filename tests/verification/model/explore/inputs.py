@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.commands import (
+from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.commands import (
     Command,
     ReportChildren,
     RequestLookup,
@@ -17,7 +18,6 @@ from amends_coordinator.core.commands import (
     Signal,
     Terminate,
 )
-from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from amends_coordinator.core import locks
-from amends_coordinator.core.commands import Command
+from amends_coordinator.core.model.commands import Command
 from amends_coordinator.core.model.events import DriverFailed
 from amends_coordinator.core.model.locks import Blocker, Lock
 from amends_coordinator.core.model.states import ACTION, IntentState, SagaState

@@ -11,12 +11,12 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from amends_coordinator.core.blocked_calls.waiting import place_in_queue
 from amends_coordinator.core.decide import defer
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Woken
 from amends_coordinator.core.model.instructions import WakeAt
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome
-from amends_coordinator.core.waiting import place_in_queue
 
 TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
 

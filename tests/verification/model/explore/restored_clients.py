@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from amends_coordinator.core import restore
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.events import Adopted, ClientRequested, EventContext, Woken
+from amends_coordinator.core.operations import restore
 from tests.verification.model.explore.client_driven import IDLE_US, ClientScenario, first_state, moves, saga_violations
 from tests.verification.model.explore.explorer import Findings
 

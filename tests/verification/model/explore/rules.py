@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.commands import RetryDeadLetter, Terminate
 from amends_coordinator.core.model.answer import CONFLICT
 from amends_coordinator.core.model.barrier import KEY_REUSED
+from amends_coordinator.core.model.commands import RetryDeadLetter, Terminate
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.instructions import (
@@ -42,7 +42,7 @@ from tests.verification.model.explore.queueing import is_turn_away
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from amends_coordinator.core.commands import Command
+    from amends_coordinator.core.model.commands import Command
     from amends_coordinator.core.model.decision import Decision
     from amends_coordinator.core.model.events import Event
     from amends_coordinator.core.model.ids import StepName

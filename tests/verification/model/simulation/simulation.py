@@ -6,10 +6,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from amends_coordinator.core.commands import CommandRefusedError
 from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.client import AddStep, Commit
+from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest, StoppingError
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError

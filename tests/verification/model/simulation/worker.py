@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.client import (
     DECLARED_ROLES,
     AddStep,
@@ -15,6 +14,7 @@ from amends_coordinator.core.model.client import (
     RunRejection,
     Suspension,
 )
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.states import IntentState
 from tests.verification.model.simulation.workload import CHARGE, DECLINED, Workload
 

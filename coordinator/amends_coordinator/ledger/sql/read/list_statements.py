@@ -24,7 +24,7 @@ from sqlalchemy import (
     tuple_,
 )
 
-from amends_coordinator.core import given_up
+from amends_coordinator.core.explanations import given_up
 from amends_coordinator.core.model.plan import CHILD_PREFIX
 from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import IntentState, SagaState

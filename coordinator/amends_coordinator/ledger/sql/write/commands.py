@@ -23,7 +23,7 @@ from amends_coordinator.core.model.ids import DeadLetterId, Instant
 from amends_coordinator.core.model.links import Links, Original
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.core.reruns import rerun_id
+from amends_coordinator.core.operations.reruns import rerun_id
 from amends_coordinator.ledger.sql import encode, schema
 from amends_coordinator.ports.ledger import LedgerError, OriginalAbortedError, UnreadableSagaError
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 
-from amends_coordinator.core.commands import RelayRequest
 from amends_coordinator.core.model.client import AddStep, EndRun, Listen, Suspension
+from amends_coordinator.core.model.commands import RelayRequest
 from tests.verification.model.explore.explorer import Findings
 from tests.verification.model.explore.functions import rules, wait_rules
 from tests.verification.model.explore.functions.moves import first_state, moves

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from math import inf
 
-from amends_coordinator.core.command_rules import decide_command
-from amends_coordinator.core.commands import Command, CommandRefusedError, Signal
 from amends_coordinator.core.functions import signals
 from amends_coordinator.core.model.client import LAUNCH, Listen, signal_of
+from amends_coordinator.core.model.commands import Command, CommandRefusedError, Signal
 from amends_coordinator.core.model.states import ACTION
+from amends_coordinator.core.operations.command_rules import decide_command
 from tests.verification.model.explore.functions.state import (
     RESTORE,
     ending_of,

@@ -1,6 +1,6 @@
 """The checks of a single decision about a long step. Like those of `explore.rules`, they call no guard."""
 
-from amends_coordinator.core.commands import Command
+from amends_coordinator.core.model.commands import Command
 from amends_coordinator.core.model.events import AttemptEnded, Reported
 from amends_coordinator.core.model.instructions import CancelCall
 from amends_coordinator.core.model.reports import STOPPED

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.decision import Decision, Records
 from amends_coordinator.core.model.links import Check, Links
 from amends_coordinator.core.model.states import IntentState
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.commands import MarkChecked
+    from amends_coordinator.core.model.commands import MarkChecked
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Intent, Saga
 

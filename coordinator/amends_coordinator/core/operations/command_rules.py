@@ -10,10 +10,17 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import children, guards
-from amends_coordinator.core.assumptions import Assumption, mark_checked
 from amends_coordinator.core.backward import advance_rollback, is_harmless, roll_back
 from amends_coordinator.core.client_driven import restart_idle_timeout
-from amends_coordinator.core.commands import (
+from amends_coordinator.core.draft import INFORMATIONAL, Draft
+from amends_coordinator.core.explanations.assumptions import Assumption, mark_checked
+from amends_coordinator.core.flow import record_signal, stop_flow
+from amends_coordinator.core.functions import launches, runs, signals, steps
+from amends_coordinator.core.ignored_signals import count_ignored_signal, is_ignored
+from amends_coordinator.core.lost_outcomes import awaits_operator
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.commands import (
     Command,
     CommandRefusedError,
     DeferAbort,
@@ -29,13 +36,6 @@ from amends_coordinator.core.commands import (
     Signal,
     Terminate,
 )
-from amends_coordinator.core.draft import INFORMATIONAL, Draft
-from amends_coordinator.core.flow import record_signal, stop_flow
-from amends_coordinator.core.functions import launches, runs, signals, steps
-from amends_coordinator.core.ignored_signals import count_ignored_signal, is_ignored
-from amends_coordinator.core.lost_outcomes import awaits_operator
-from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
 from amends_coordinator.core.model.saga import Failure, IndexedDeadLetters, Intent, Saga
@@ -49,8 +49,8 @@ from amends_coordinator.core.model.states import (
     StepKind,
 )
 from amends_coordinator.core.model.step_sets import below, contains, descending
-from amends_coordinator.core.restore import reports_missing_client
-from amends_coordinator.core.retried_calls import is_retried
+from amends_coordinator.core.operations.restore import reports_missing_client
+from amends_coordinator.core.retries.retried_calls import is_retried
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 

@@ -15,13 +15,13 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.budget import time_left_us
 from amends_coordinator.core.index.outages import is_stalled
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.rollback import Calls
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import ACTION, SagaState
+from amends_coordinator.core.retries.budget import time_left_us
 
 if TYPE_CHECKING:
     from amends_coordinator.core.index.outages import Scope, Target, Targets

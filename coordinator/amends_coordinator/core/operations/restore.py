@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.assumptions import Assumption, with_assumption
 from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
 from amends_coordinator.core.draft import Draft
+from amends_coordinator.core.explanations.assumptions import Assumption, with_assumption
 from amends_coordinator.core.functions.launches import replace_run
 from amends_coordinator.core.lost_outcomes import may_be_undone
 from amends_coordinator.core.model.ids import Instant
