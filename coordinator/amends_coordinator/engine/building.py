@@ -37,8 +37,8 @@ from amends_coordinator.definitions.payloads.wire import request_to_send
 from amends_coordinator.definitions.validation.durations import CALL_TIMEOUT_US
 from amends_coordinator.definitions.validation.step_calls import annotation_of
 from amends_coordinator.definitions.validation.templates import TYPE_URL_PREFIX
-from amends_coordinator.engine.execution.call_queues import Waiter
-from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
+from amends_coordinator.engine.execution.queues.call_queues import Waiter
+from amends_coordinator.engine.execution.queues.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.engine import BuilderUnavailableError, BuildRequest
 from amends_coordinator.ports.ledger import LedgerUnavailableError, UnreadableSagaError
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH

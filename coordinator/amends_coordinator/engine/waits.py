@@ -12,8 +12,8 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.engine.execution.holds import hold_message
-from amends_coordinator.engine.execution.quota_keys import ledger_queues_of, queue_name_of
+from amends_coordinator.engine.execution.queues.holds import hold_message
+from amends_coordinator.engine.execution.queues.quota_keys import ledger_queues_of, queue_name_of
 from amends_coordinator.engine.failing_methods import FailingMethod, judge
 from amends_coordinator.ports.ledger.holds import HoldScope
 from amends_coordinator.ports.ledger.queues import QueueName, QueueStates

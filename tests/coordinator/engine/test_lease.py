@@ -9,7 +9,7 @@ import pytest
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import SagaState
-from amends_coordinator.engine.execution.lease import Lease
+from amends_coordinator.engine.execution.health.lease import Lease
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.ledger import LedgerUnavailableError, Write
 from tests.support.engine.running import running_engine

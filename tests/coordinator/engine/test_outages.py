@@ -12,7 +12,7 @@ from amends._definition.payloads import to_message
 from amends.testing import Rehearsal, run
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
-from amends_coordinator.engine.execution.silence import PROBE_LIMIT
+from amends_coordinator.engine.execution.health.silence import PROBE_LIMIT
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from tests.coordinator.engine.cluster import ACTOR, clock, in_cluster

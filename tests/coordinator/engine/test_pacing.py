@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from amends.testing import run
-from amends_coordinator.engine.execution.pacing import MAX_PAUSE_S, Pacing
+from amends_coordinator.engine.execution.health.pacing import MAX_PAUSE_S, Pacing
 from amends_coordinator.ledger.memory.ledger import MemoryLedger
 from amends_coordinator.ports.engine import StartRequest
 from tests.coordinator.engine.cluster import clock

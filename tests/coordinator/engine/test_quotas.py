@@ -13,11 +13,11 @@ from amends import Saga
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.core.model.states import Outcome, SagaState
-from amends_coordinator.engine.execution import silence
-from amends_coordinator.engine.execution.backlogs import Backlogs
-from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
-from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
-from amends_coordinator.engine.execution.silence import Silence
+from amends_coordinator.engine.execution.health import silence
+from amends_coordinator.engine.execution.health.silence import Silence
+from amends_coordinator.engine.execution.queues.backlogs import Backlogs
+from amends_coordinator.engine.execution.queues.quota_keys import QuotaKey, Reach
+from amends_coordinator.engine.execution.queues.quotas import QuotaReservation, Quotas
 from amends_coordinator.engine.memory.pools import MemoryBudget
 from amends_coordinator.engine.settings import EngineSettings
 from amends_coordinator.ledger.memory.ledger import MemoryLedger

@@ -12,8 +12,8 @@ import pytest
 from amends import Retry, Saga
 from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
-from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
-from amends_coordinator.engine.execution.quota_keys import QuotaKey, Reach
+from amends_coordinator.engine.execution.queues.backlogs import LEAST_REFILL
+from amends_coordinator.engine.execution.queues.quota_keys import QuotaKey, Reach
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope

@@ -21,7 +21,7 @@ from amends_coordinator.core.model.ids import NodeId, SagaId
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.engine.execution.context import ExecutionContext
-from amends_coordinator.engine.execution.lease import Lease
+from amends_coordinator.engine.execution.health.lease import Lease
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.engine.registry.static_participants import StaticParticipants
 from amends_coordinator.engine.settings import EngineSettings

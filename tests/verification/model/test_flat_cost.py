@@ -14,7 +14,7 @@ from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRe
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import FailurePolicy, StepKind
 from amends_coordinator.core.operations.command_rules import decide_command
-from amends_coordinator.engine.execution.quota_keys import pending_keys
+from amends_coordinator.engine.execution.queues.quota_keys import pending_keys
 from amends_coordinator.ledger.sql.encode import write_rows
 from amends_coordinator.ports.ledger import Write
 from tests.support.core.sagas import SECOND, at, child, retry, saga_of, saga_with, step, undone_by_child

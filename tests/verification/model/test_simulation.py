@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.engine.execution import admission
-from amends_coordinator.engine.execution.call_queues import CallQueues
-from amends_coordinator.engine.execution.queue_progress import QueueProgress
+from amends_coordinator.engine.execution.queues.call_queues import CallQueues
+from amends_coordinator.engine.execution.queues.queue_progress import QueueProgress
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.processes import CHECKOUT
 from tests.verification.model.simulation.__main__ import main

@@ -13,8 +13,8 @@ import asyncio
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from amends_coordinator.engine.execution.backlogs import LEAST_REFILL
-from amends_coordinator.engine.execution.quota_keys import QuotaKey
+from amends_coordinator.engine.execution.queues.backlogs import LEAST_REFILL
+from amends_coordinator.engine.execution.queues.quota_keys import QuotaKey
 from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota, LedgerUnavailableError, UnreadableSagaError
 from amends_coordinator.ports.ledger.waiting import WaitKind
 from amends_coordinator.ports.participants import service_of

@@ -3,7 +3,7 @@
 Large sagas have a pool with a third of the budget, because each call copies their payloads several times. Small sagas
 have the rest, so they never wait for large ones. The large pool borrows up to another third, less the size of all other
 sagas. A pool admits sagas in order while it is less than three quarters full, so both together admit at most the
-budget. `execution.quotas` keeps one participant's sagas from filling a pool.
+budget. `execution.queues.quotas` keeps one participant's sagas from filling a pool.
 
 A saga above a sixth of the budget is oversized. One of those at a time runs outside the pools, so every saga fits
 eventually and a slow one delays only other oversized ones.

@@ -1,4 +1,4 @@
-"""The part of the ledger port that stores holds. `engine.execution.holds` describes how they pause calls."""
+"""The part of the ledger port that stores holds. `engine.execution.queues.holds` describes how they pause calls."""
 
 from __future__ import annotations
 

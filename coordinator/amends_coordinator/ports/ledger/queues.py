@@ -1,4 +1,4 @@
-"""What a node publishes about its queues of calls. `engine.execution.queue_progress` explains who uses it."""
+"""What a node publishes about its queues of calls. `engine.execution.queues.queue_progress` explains who uses it."""
 
 from __future__ import annotations
 

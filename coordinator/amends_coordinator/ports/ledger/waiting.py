@@ -14,10 +14,10 @@ FOR_SLOT = "a slot for "
 class WaitKind(Enum):
     """What limits a queue."""
 
-    SLOT = "the head of a queue of calls that wait for slots; see `engine.execution.call_queues`"
+    SLOT = "the head of a queue of calls that wait for slots; see `engine.execution.queues.call_queues`"
     QUOTA = "a participant's quota. Only older releases store such a queue"
-    HOLD = "an operator's hold; see `engine.execution.holds`"
-    CRASH = "the probation of sagas whose nodes crashed; see `engine.execution.probation`"
+    HOLD = "an operator's hold; see `engine.execution.queues.holds`"
+    CRASH = "the probation of sagas whose nodes crashed; see `engine.execution.health.probation`"
 
 
 class WaitReason(NamedTuple):

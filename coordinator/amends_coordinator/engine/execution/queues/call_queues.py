@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from amends_coordinator.engine.execution.retry_load import RetryLoad
+from amends_coordinator.engine.execution.queues.retry_load import RetryLoad
 from amends_coordinator.ports.ledger.queues import QueueName, QueueWait
 from amends_coordinator.ports.participants import NO_SLOT, Full
 
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.engine.execution.holds import ActiveHolds
-    from amends_coordinator.engine.execution.queue_progress import QueueProgress
-    from amends_coordinator.engine.execution.quota_keys import QuotaKey
-    from amends_coordinator.engine.execution.quotas import QuotaReservation, Quotas
+    from amends_coordinator.engine.execution.queues.holds import ActiveHolds
+    from amends_coordinator.engine.execution.queues.queue_progress import QueueProgress
+    from amends_coordinator.engine.execution.queues.quota_keys import QuotaKey
+    from amends_coordinator.engine.execution.queues.quotas import QuotaReservation, Quotas
     from amends_coordinator.engine.memory.responses import ResponseLimiter
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.participants import Participants, QueueKey, Slot

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.engine.execution.silence import got_reply
+from amends_coordinator.engine.execution.health.silence import got_reply
 from amends_coordinator.ports.ledger.queues import CAPACITY, QueueName, QueueSummary
 from amends_coordinator.ports.participants import service_of
 

@@ -9,7 +9,7 @@ from cachetools import TTLCache
 
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.core.retries.budget import CONTENTION, DELAY_PER_FAILING_CALL_US, OUTAGE_MAXIMUM_DELAY_US
-from amends_coordinator.engine.execution.silence import got_reply
+from amends_coordinator.engine.execution.health.silence import got_reply
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.answer import AttemptResult

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from amends_coordinator.engine.execution.quota_keys import QuotaKey
+    from amends_coordinator.engine.execution.queues.quota_keys import QuotaKey
     from amends_coordinator.ports.clock import Clock
 
 LEAST_REFILL = 8
