@@ -1,7 +1,7 @@
 """With default settings, each request that is safe to repeat reaches a healthy node when its own gets SIGSTOP.
 
 Every case connects to the first node, awaits `freeze`, and then makes its request. The cases run at once, because
-each waits for a default timeout. tests/sdk/client/test_failover.py has their short forms.
+each waits for a default timeout. tests/sdk/client/rpc/test_failover.py has their short forms.
 """
 
 import asyncio

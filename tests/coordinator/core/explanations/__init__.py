@@ -1,0 +1,1 @@
+"""The records that explain a saga's outcome."""

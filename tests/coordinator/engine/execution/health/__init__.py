@@ -1,0 +1,1 @@
+"""Leases, pauses and silent participants."""

@@ -1,0 +1,1 @@
+"""The steps, order and children of declared sagas."""

@@ -1,0 +1,1 @@
+"""What a saga function can ask of its `saga` argument."""

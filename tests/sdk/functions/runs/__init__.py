@@ -1,0 +1,1 @@
+"""How a run replays its history, follows its tasks and sends its requests."""

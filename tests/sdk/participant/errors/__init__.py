@@ -1,0 +1,1 @@
+"""How a participant reports a handler's exception."""

@@ -1,0 +1,1 @@
+"""The limits on handlers, and the watchdog."""

@@ -1,0 +1,1 @@
+"""The servers and interceptors that receive step calls."""

@@ -1,0 +1,1 @@
+"""The checks that a matrix runs on each case."""

@@ -1,0 +1,1 @@
+"""How a matrix finds and selects its cases."""

@@ -1,0 +1,1 @@
+"""Cases with client-driven programs, races or several sagas."""
