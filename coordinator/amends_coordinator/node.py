@@ -262,14 +262,14 @@ class Coordinator:
             self._exports.metrics.peer_fenced()
         if traces is not None:
             for crashed in self._ledger.crashed_nodes:
-                await traces.replay(self._ledger, crashed, fenced_time=self._created_time)
+                await traces.export_lost_spans(self._ledger, crashed, fenced_time=self._created_time)
         while True:
             peer = await self._engine.membership.fenced_peers.get()
             _log.warning(names.PEER_FENCED, **{names.NODE: peer})
             if self._exports is not None:
                 self._exports.metrics.peer_fenced()
             if traces is not None:
-                await traces.replay(self._ledger, peer, fenced_time=self._clock.now())
+                await traces.export_lost_spans(self._ledger, peer, fenced_time=self._clock.now())
 
     async def _compare_settings(self) -> None:
         """Warn about each peer with other shared settings. One that a release does not record is no difference."""

@@ -206,11 +206,11 @@ def _merged_headers(request: CallRequest, extra: Sequence[tuple[str, str]]) -> l
     return pairs + [(key, value) for key, value in trace_context if value]
 
 
-def _as_action(replay: CallRequest) -> CallRequest:
-    """To its participant a replay is another attempt of the action."""
-    key = replay.action_key or replay.key
-    attempt = replay.barrier.replay_after + replay.attempt
-    return structs.replace(replay, key=key, direction=Direction.ACTION, attempt=attempt, action_key=None)
+def _as_action(action_replay: CallRequest) -> CallRequest:
+    """To its participant an action replay is another attempt of the action."""
+    key = action_replay.action_key or action_replay.key
+    attempt = action_replay.barrier.replay_after + action_replay.attempt
+    return structs.replace(action_replay, key=key, direction=Direction.ACTION, attempt=attempt, action_key=None)
 
 
 def _target_headers(request: CallRequest) -> Iterator[tuple[str, str]]:

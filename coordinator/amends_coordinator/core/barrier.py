@@ -19,7 +19,7 @@ A barrier knows only its rows, and the coordinator only the replies that arrived
   the call is parked. Nothing is undone, because after a restore that row is this saga's own work. A barrier rejects an
   action whose work was undone, and does not find it for a lookup unless the saga is rolling back.
 
-A replay is made only for a step without a lookup, in at most `MAX_REPLAYS` attempts.
+An action replay is made only for a step without a lookup, in at most `MAX_ACTION_REPLAYS` attempts.
 
 To notice a changed barrier, the engine compares the method's annotation in the definition with that of each live
 instance. While they differ, a call that follows an unknown attempt marks the saga unproven, and its seal does not
@@ -64,7 +64,7 @@ def barrier_terms(
     if intent.direction is ACTION:
         return step.action_terms
     if intent.direction is Direction.LOOKUP:
-        # A lookup without a method of its own is a replay of the action.
+        # A lookup without a method of its own is an action replay.
         if step.lookup is None:
             return step.action_terms._replace(replay_after=action.attempt)
         return FORWARD_LOOKUP if guards.builds_on_lookup(state) else NO_TERMS

@@ -103,9 +103,9 @@ class CompiledDefinition:
         self.output_type = definition.output_type or None
 
         self._types = _ByCall(_call_types(definition, schema))
-        # A replay repeats the action in place of a lookup, so it has the action's types.
+        # An action replay repeats the action in place of a lookup, so it has the action's types.
         for step in self.plan.steps:
-            if step.declared.replay is not None:
+            if step.declared.action_replay is not None:
                 self._types[step.name, Direction.LOOKUP] = self._types[step.name, ACTION]
         self._parsers: _ByCall[Callable[[bytes], bool]] = _ByCall(
             (key, partial(_parses, message_class(types.response).FromString)) for key, types in self._types.items()

@@ -371,7 +371,7 @@ def _decided(step: StepPlan) -> str:
         return f"else parked for an operator, and the saga rolls back: {name} needs the missing response"
     if guards.may_have_declined(step):
         first = ""
-        if step.replay is not None:
+        if step.action_replay is not None:
             first = f"{method_name(step.action)} is replayed to get its stored response, and "
         return f"else the saga rolls back: {first}{method_name(undo)} runs only if that response is no rejection"
 

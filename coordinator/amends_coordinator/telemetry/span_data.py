@@ -35,7 +35,7 @@ class SpanData(NamedTuple):
 def content_id(span: SpanData) -> str:
     """Derive a span id from a span's content.
 
-    The hashed text must not change. Otherwise a node would replay a crashed node's span of another release with a new
+    The hashed text must not change. Otherwise a node would export a crashed node's span of another release with a new
     id, and the backend would keep both.
     """
     events = ", ".join(f"_Event(name={name!r}, time={time}, attributes={about})" for name, time, about in span.events)

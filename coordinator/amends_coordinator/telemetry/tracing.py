@@ -64,8 +64,8 @@ FEW_DEAD_LETTERS = 16
 """With more, only the last "continued" span has events, because a bulk repair can block a saga after every call."""
 INTERRUPTED = f"interrupted: {ORPHANED_MESSAGE}"
 RUN_FAILED = "failed"
-REPLAY_MARGIN_S = 2.0  # for the write that follows the end of a span
-REPLAY_PAGES = 100  # of 100 sagas each; older sagas in the window are not replayed
+LOST_SPAN_MARGIN_S = 2.0  # for the write that follows the end of a span
+LOST_SPAN_PAGES = 100  # of 100 sagas each; older sagas in the window are left out
 
 _MAY_RETRY = frozenset({IntentState.PENDING, IntentState.WAITING, IntentState.PARKED})
 
@@ -83,7 +83,7 @@ class SagaTraces:
         self._limits = SpanLimits()
         self._has_step_names = config.step_names
         timeout_s = 0 if config.otlp_traces is None else config.otlp_traces.timeout_s
-        self._queued_us = round((config.span_delay_ms / 1e3 + timeout_s + REPLAY_MARGIN_S) * 1e6)
+        self._queued_us = round((config.span_delay_ms / 1e3 + timeout_s + LOST_SPAN_MARGIN_S) * 1e6)
 
     def saga_started(self, saga: Saga) -> None:
         """Export what the first decision has finished, such as a skipped step."""
@@ -99,7 +99,7 @@ class SagaTraces:
         else:
             self._export(saga, trace, _all_spans(saga, before))
 
-    async def replay(self, ledger: Ledger, crashed: NodeId, *, fenced_time: Instant) -> None:
+    async def export_lost_spans(self, ledger: Ledger, crashed: NodeId, *, fenced_time: Instant) -> None:
         """Export the spans that may have been queued when a node crashed, which it did after its last heartbeat."""
         with suppress(LedgerError):  # the sweeper reports outages
             crashed_nodes: set[str] = set()
@@ -109,12 +109,12 @@ class SagaTraces:
                 crashed_nodes.add(row.node_id)
                 earliest = Instant((row.heartbeat_time or row.started_time) - self._queued_us)
                 if ledger.shared or row.started_time < earliest:
-                    break  # otherwise it died so soon that its own replay of the node before it may be lost
+                    break  # otherwise it died so soon that its own export for the node before it may be lost
 
             window = Span(earliest=earliest, latest=fenced_time)
             recent = SagaFilter(created=Span(latest=fenced_time), updated=Span(earliest=earliest))
             before = None
-            for _ in range(REPLAY_PAGES):
+            for _ in range(LOST_SPAN_PAGES):
                 page = await ledger.list_sagas(recent, limit=100, before=before)
                 for summary in page.sagas:
                     # A saga that the crash interrupted may have another owner by now, and may have ended.
@@ -122,12 +122,12 @@ class SagaTraces:
                         with suppress(UnreadableSagaError):
                             stored = await ledger.load(summary.saga.id)
                             if stored is not None and stored.purged is None:
-                                self._replay_saga(stored.saga, crashed_nodes, window)
+                                self._export_lost_spans_of(stored.saga, crashed_nodes, window)
                 before = page.next
                 if before is None:
                     return
 
-    def _replay_saga(self, saga: Saga, crashed: set[str], window: Span) -> None:
+    def _export_lost_spans_of(self, saga: Saga, crashed: set[str], window: Span) -> None:
         attempts = (attempt for intent in saga.intents for attempt in intent.attempts)
         nodes = {attempt.node for attempt in attempts if window.holds(attempt.end_time or attempt.start_time)}
         trace = self._sampling.exported_trace(saga)
@@ -382,7 +382,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[Sp
     if saga.unproven:
         common[names.TRACE_UNPROVEN] = True
     current = common | {names.TRACE_STATE: saga.state.value}
-    # `on_compensated` steps run after this span is exported, and a replay must build the same span.
+    # `on_compensated` steps run after this span is exported, and a later node must build the same span.
     intents = (intent for intent in saga.intents if not _runs_after_end(saga, intent.step))
     left_out = sum(sum(intent.attempts_left_out.values()) for intent in intents)
     if left_out:
@@ -409,7 +409,7 @@ def _saga_spans(saga: Saga, *, has_root: bool, was_running: bool) -> Iterator[Sp
         yield root._replace(end_time=blocked_time, attributes=attributes, events=earlier_events)
     if has_outcome and is_continued:
         continued = root._replace(name=f"{name} (continued)", start_time=blocked_time, events=later_events)
-        # Adoption changes `updated_time`, which would give a replayed span a second id.
+        # Adoption changes `updated_time`, which would give a rebuilt span a second id.
         continued = continued._replace(end_time=saga.ended_time or saga.progress_time)
         yield continued._replace(span_id=content_id(continued))
 

@@ -152,7 +152,7 @@ class Transaction:
         try:
             if self._waits is not None:
                 self._waits.after_commit()
-        except UndecidedError as error:  # The other hooks must run now, because a retry only replays the response.
+        except UndecidedError as error:  # The other hooks must run now, because a retry only gets the stored response.
             self._unconfirmed = error
         if self._has_hooks:
             reach(lambda: Point("on_commit", failures=()))  # a fault matrix crashes here, which loses the hooks

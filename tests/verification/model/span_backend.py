@@ -62,7 +62,7 @@ class Backend:
         self.write(decide_command(self.saga, RetryDeadLetter(at=self.now(), letter=letter.id)))
         self.decide(Woken(self.now()))
 
-    async def replay(self, node, *, heartbeat_time, fenced_time):
+    async def export_lost_spans(self, node, *, heartbeat_time, fenced_time):
         stored = SimpleNamespace(saga=self.saga, owner=None, purged=None)
 
         def returns(value):
@@ -78,7 +78,7 @@ class Backend:
             shared=True,
         )
         self.spans.clear()
-        await self.traces().replay(ledger, node, fenced_time=fenced_time)
+        await self.traces().export_lost_spans(ledger, node, fenced_time=fenced_time)
 
     @property
     def attempts(self):

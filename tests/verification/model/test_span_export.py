@@ -111,12 +111,12 @@ async def test_replay_repeats_only_what_the_crashed_node_may_have_queued():
     backend.decide(Adopted(replace(backend.now(), node="successor")))
     backend.answer(OK)
 
-    await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=fenced_time)
+    await backend.export_lost_spans(beat.node, heartbeat_time=beat.now, fenced_time=fenced_time)
 
     assert backend.attempts == [("b", "action", 1)]
     assert backend.states == []
 
-    await backend.replay("bystander", heartbeat_time=beat.now, fenced_time=fenced_time)
+    await backend.export_lost_spans("bystander", heartbeat_time=beat.now, fenced_time=fenced_time)
     assert backend.spans == []
 
 
@@ -129,5 +129,5 @@ async def test_replay_repeats_the_whole_trace_of_an_unsampled_saga_that_has_just
     backend.answer(REFUSED_SEALED)
     backend.answer(OK)
     beat = backend.now(idle_s)
-    await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=backend.now(10).now)
+    await backend.export_lost_spans(beat.node, heartbeat_time=beat.now, fenced_time=backend.now(10).now)
     assert len(backend.spans) == span_count

@@ -191,7 +191,7 @@ async def test_a_replay_after_a_crash_repeats_the_same_rollback_span(ratio):
     (exported,) = rollbacks(backend)
 
     beat = backend.now()
-    await backend.replay(beat.node, heartbeat_time=beat.now, fenced_time=backend.now(10).now)
+    await backend.export_lost_spans(beat.node, heartbeat_time=beat.now, fenced_time=backend.now(10).now)
 
     (replayed,) = rollbacks(backend)
     assert replayed.to_json() == exported.to_json()

@@ -20,7 +20,7 @@ class BarrierTerms(NamedTuple):
     Attributes:
         rejected_if, poll_until: The step's conditions on the action's response, encoded for participants.
         rejected_codes: The action's rejection codes, if they are not the default ones.
-        replay_after: For a replay, the number of the action's last attempt. Otherwise 0.
+        replay_after: For an action replay, the number of the action's last attempt. Otherwise 0.
         conditional: Only a barrier that tests `rejected_if` may accept this compensation.
         if_unrecorded: Set on a compensation whose action is known to have happened.
         row_in_doubt: The action may have no row, so a barrier that ignores `if_unrecorded` must not look for one.

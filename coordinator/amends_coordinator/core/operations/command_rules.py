@@ -264,7 +264,7 @@ def _retry_action(draft: Draft, step: StepPlan, parked: Intent, *, forced: bool)
         _stop_lookup(draft, step)
         _call_again(draft, parked, key_expired=window_ended)
     elif (step.lookup or draft.intent(step.name, Direction.LOOKUP)) and parked.attempt > 0:
-        # The action must not be sent again, so the retry repeats its lookup or its replay instead.
+        # The action must not be sent again, so the retry repeats its lookup or its action replay instead.
         draft.move(parked, IntentMove.GIVEN_UP)
         schedule_lookup(draft, step)
     elif expired and not rolls_back:

@@ -124,7 +124,9 @@ def acquire(store: Store, call: GuardedCall) -> RuleMatch:
         UndecidedError: the key's row may be another request's, or may have been purged.
     """
     if call.step.direction is Direction.ACTION:
-        return _acquire_replay(store, call) if terms.is_replay(call.step) else _acquire_action(store, call)
+        return (
+            _acquire_action_replay(store, call) if terms.is_action_replay(call.step) else _acquire_action(store, call)
+        )
     if call.step.direction is Direction.COMPENSATION:
         return _acquire_compensation(store, call)
     return _acquire_lookup(store, call)
@@ -171,8 +173,8 @@ def _judge_other_undos(store: Store, call: GuardedCall) -> RuleMatch | None:
     return None
 
 
-def _acquire_replay(store: Store, call: GuardedCall) -> RuleMatch:
-    """A replay never runs the block. It leaves a tombstone if the action has no row."""
+def _acquire_action_replay(store: Store, call: GuardedCall) -> RuleMatch:
+    """An action replay never runs the block. It leaves a tombstone if the action has no row."""
     row = store.insert_or_read(call.own_row(RowState.NULL))
     judged = _judge_own(store, call, Query.ACTION, row)
     if judged.rule is Rule.RUN:

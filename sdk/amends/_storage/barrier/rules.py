@@ -68,7 +68,7 @@ class Rule(StrEnum):
     WAIT = "wait"
     """Return ABORTED: a duplicate is running."""
     NO_RESULT = "no_result"
-    """Return FAILED_PRECONDITION, unsealed: a replay found an effect that only started."""
+    """Return FAILED_PRECONDITION, unsealed: an action replay found an effect that only started."""
     UNRECORDED = "unrecorded"
     """Return FAILED_PRECONDITION, unsealed: the action happened, but not according to this database."""
     REUSED = "reused"
@@ -148,5 +148,5 @@ def lookup_of(kind: StepKind) -> Query:
 
 
 def is_recorded(direction: Direction, kind: StepKind) -> bool:
-    """Return whether a rejection is final: stored, sealed and replayed."""
+    """Return whether a rejection is final: stored, sealed and returned to each retry."""
     return direction is Direction.ACTION and kind in {StepKind.COMPENSATABLE, StepKind.PIVOT}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from amends.participant.context import StepContext
 
 
-def is_replay(step: StepContext) -> bool:
+def is_action_replay(step: StepContext) -> bool:
     """Return whether an action only asks for its stored reply and must not run."""
     return step.header(headers.REPLAY) is not None
 
@@ -56,7 +56,7 @@ def is_provisional(step: StepContext, action: Row) -> bool:
     try:
         return was_declined(step, action) or _test(step.header(headers.POLL_UNTIL), action) is False
     except (UnknownFieldError, UnreadableFieldError):
-        return False  # a replay is always safe
+        return False  # an action replay is always safe
 
 
 class UnknownFieldError(LookupError):

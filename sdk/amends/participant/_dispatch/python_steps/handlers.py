@@ -210,7 +210,7 @@ def _behaviours(step: FunctionStep[Any, Any], declared: DeclaredBarrier | None) 
     if undo:
         compensation = _adapt(undo, calls.compensation)
         if declared is None:
-            stored = StoredResponses(step, _adapt(do, calls.replay), needs_row)
+            stored = StoredResponses(step, _adapt(do, calls.action_replay), needs_row)
             behaviours[""] = stored.action(behaviours[""])
             behaviours[COMPENSATE] = stored.compensation(compensation)
         else:
@@ -271,7 +271,7 @@ class _Calls:
         mistakes.check_dropped_fields(self._step.name, message)
         return _Invocation((request,), partial(self._response, accepted))
 
-    def replay(self, message: Message) -> _Invocation:
+    def action_replay(self, message: Message) -> _Invocation:
         request, accepted = self._request(message, Reading.UNDO)
         return _Invocation((request,), partial(self._response, accepted))
 

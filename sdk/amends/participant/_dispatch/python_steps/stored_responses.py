@@ -11,8 +11,8 @@ service without `barrier=`, where only the functions' bodies name the barrier's 
    fails, because work may remain.
 
 An action is replayed only if its code seems to open a barrier, the compensation uses the response or the request has
-validators, and both functions are sync or both async. `send` refuses a write during a replay. If the action returns or
-raises before its block, that result is dropped.
+validators, and both functions are sync or both async. `send` refuses a write during an action replay. If the action
+returns or raises before its block, that result is dropped.
 
 A step seems to use a barrier if either function's code names it, or its action has opened one in this process. It also
 does if the service declares `Guarantee.BARRIER`, the barrier is imported, and the compensation made no `send`.
@@ -93,11 +93,14 @@ def servicer_relies_on_row(method: str, behaviour: Behaviour) -> bool:
 
 
 class StoredResponses:
-    """Wraps the action and the compensation of one step. `replay` calls the action with a compensation's request."""
+    """Wraps the action and the compensation of one step.
 
-    def __init__(self, step: FunctionStep[Any, Any], replay: Behaviour, needs_row: Callable[[], bool]) -> None:
+    `call_action` calls the action with a compensation's request.
+    """
+
+    def __init__(self, step: FunctionStep[Any, Any], call_action: Behaviour, needs_row: Callable[[], bool]) -> None:
         self._step = step
-        self._replay = replay
+        self._call_action = call_action
         self._needs_row = needs_row
         self._lock = threading.Lock()
         self._readers: dict[object, ActionReader | None] = {}  # None: that call opened no barrier
@@ -141,7 +144,7 @@ class StoredResponses:
     async def _compensate_unanswered(
         self, step: StepContext, behaviour: AsyncBehaviour, undo_request: Any, context: HandlerContext
     ) -> Any:
-        if self._may_replay(step):
+        if self._may_replay_action(step):
             await self._replay_action(step, undo_request, context)
         state = step.state
         never_ran = await self._read_action(step)
@@ -176,12 +179,12 @@ class StoredResponses:
     def _reader(self, step: StepContext) -> ActionReader | None:
         return self._readers.get(step.ledger_key_of_action) or (None if self._varies else self._latest)
 
-    def _may_replay(self, step: StepContext) -> bool:
+    def _may_replay_action(self, step: StepContext) -> bool:
         """An action without a barrier would run in full, so only one that seems to have a barrier is replayed."""
         assert step.state.served is not None
         if not step.header(headers.MAY_REPLAY) or self._reader(step) or step.ledger_key_of_action in self._readers:
             return False
-        is_same_kind = step.state.served.threaded != inspect.iscoroutinefunction(self._replay)
+        is_same_kind = step.state.served.threaded != inspect.iscoroutinefunction(self._call_action)
         return is_same_kind and self._needs_stored_action() and may_use(self._step.function, _BARRIERS)
 
     async def _replay_action(self, step: StepContext, undo_request: Any, context: HandlerContext) -> None:
@@ -196,20 +199,20 @@ class StoredResponses:
         for name in (headers.ACTION_KEY, headers.ACTION_KEY_UUID, headers.ACTION_TARGET, headers.MAY_REPLAY):
             metadata.pop(name, None)
 
-        replay = StepContext(metadata, step.remaining)
-        state = replay.state
+        action_step = StepContext(metadata, step.remaining)
+        state = action_step.state
         state.served = step.state.served
         state.thread_id = step.state.thread_id
-        # This flag makes the action's barrier raise `Decided`, because the replay only has to find its database.
+        # This flag makes the action's barrier raise `Decided`, because the action replay only has to find its database.
         state.restarts_with_action = True
         state.forbids_remote_writes = True
         # The header's marks describe the compensation's request, so the action must not attach them again.
         state.marks_attached = True
 
         request = marked(_copy(undo_request), step).action_request
-        with suppress(Decided, NotDone, Exception), step_context(replay):  # The compensation runs in any case.
+        with suppress(Decided, NotDone, Exception), step_context(action_step):  # The compensation runs in any case.
             # A result is dropped: an action that sees its own work may return early, with another response.
-            result = self.action(self._replay)(request, context)
+            result = self.action(self._call_action)(request, context)
             if inspect.iscoroutine(result):
                 await result
 

@@ -192,13 +192,13 @@ class RequestLost(_CallInjector):
 
 
 class RequestLate(_CallInjector):
-    """The first request arrives after the saga ends. If `persistent`, later requests and replays are lost."""
+    """The first request arrives after the saga ends. If `persistent`, later requests and action replays are lost."""
 
     _method = ""
 
     async def call(self, controls: Controls, site: CallSite, send: Send) -> Answer | None:
-        is_replay = (site.step, site.direction, site.method) == (self.at.step, LOOKUP, self._method)
-        if is_replay and self.at.direction == ACTION and self.persistent and not self.lifted:
+        is_action_replay = (site.step, site.direction, site.method) == (self.at.step, LOOKUP, self._method)
+        if is_action_replay and self.at.direction == ACTION and self.persistent and not self.lifted:
             return _lost("the network holds the request back")
         return await super().call(controls, site, send)
 
