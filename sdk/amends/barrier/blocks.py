@@ -1,4 +1,4 @@
-"""The barrier's guards on SQLAlchemy sessions, and `before_commit`."""
+"""The barrier's blocks on SQLAlchemy sessions, and `before_commit`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from amends.participant._guards import ActionReader
 
 
 class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
-    """The guard of an async handler."""
+    """The open barrier of an async handler."""
 
     def __init__(self, sessions: Callable[[], AsyncSession]) -> None:
         make_session = partial(new_session, sessions)
@@ -29,7 +29,7 @@ class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):
 
 
 class SyncSessionBlock(SyncBlock[SessionStore]):
-    """The guard of a sync handler."""
+    """The open barrier of a sync handler."""
 
     def __init__(self, sessions: Callable[[], Session]) -> None:
         make_session = partial(new_session, sessions)
@@ -57,11 +57,11 @@ def before_commit(work: Callable[[Session], object]) -> None:
     Raises:
         BarrierUseError: The call has no barrier, or `work` is not a sync function.
     """
-    guard = current_block()
-    if not isinstance(guard, AsyncSessionBlock | SyncSessionBlock):
+    block = current_block()
+    if not isinstance(block, AsyncSessionBlock | SyncSessionBlock):
         raise BarrierUseError(
             "there is no barrier.transaction or barrier.effect to join: call this inside or after its block"
         )
     if inspect.iscoroutinefunction(work):
         raise BarrierUseError(f"before_commit takes a sync function of one Session, got {work!r}")
-    guard.work.hooks.append(lambda store: work(cast("SessionStore", store).session))
+    block.work.hooks.append(lambda store: work(cast("SessionStore", store).session))

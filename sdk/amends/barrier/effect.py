@@ -9,7 +9,7 @@ from typing import Any, overload
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
-from amends._storage.barrier.effect import Effect, GuardedEffect
+from amends._storage.barrier.effect import Effect, EffectWork
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
 from amends.barrier.factories import is_async
 
@@ -52,9 +52,9 @@ def effect(sessions: Callable[[], Any]) -> AbstractAsyncContextManager[Effect] |
 
 class _AsyncEffect(AsyncSessionBlock):
     async def __aenter__(self) -> Effect:
-        return (await self.open("barrier.effect", GuardedEffect)).describe()
+        return (await self.open("barrier.effect", EffectWork)).describe()
 
 
 class _SyncEffect(SyncSessionBlock):
     def __enter__(self) -> Effect:
-        return self.open("barrier.effect", GuardedEffect).describe()
+        return self.open("barrier.effect", EffectWork).describe()

@@ -66,4 +66,4 @@ def register_for_call(sessions: Any, session: Session | AsyncSession) -> None:
                 registry.clear()
 
     registry.set(session)
-    current_step().state.after_guard = remove
+    current_step().state.after_barrier = remove

@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast, overload
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends._storage.barrier.transaction import guarded_lookup
+from amends._storage.barrier.transaction import lookup_work
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
 from amends.barrier.factories import is_async
 
@@ -38,7 +38,7 @@ def lookup(sessions: Callable[[], Any], response: type[ResponseT]) -> Awaitable[
         BarrierUseError: The barrier cannot be used here.
         TryLater: The database is unreachable.
     """
-    make_work = guarded_lookup("barrier.lookup", response)
+    make_work = lookup_work("barrier.lookup", response)
     block = AsyncSessionBlock(sessions) if is_async(sessions) else SyncSessionBlock(sessions)
     # `open` always raises: a lookup always has a verdict.
     return cast("ResponseT", block.open("barrier.lookup", make_work))

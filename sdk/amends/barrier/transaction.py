@@ -10,7 +10,7 @@ from typing import Any, TypeVar, overload
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends._storage.barrier.transaction import GuardedTransaction
+from amends._storage.barrier.transaction import TransactionWork
 from amends.barrier.blocks import AsyncSessionBlock, SyncSessionBlock
 from amends.barrier.factories import is_async
 
@@ -63,7 +63,7 @@ class AsyncTransaction(AsyncSessionBlock):
     """The context manager for an async handler."""
 
     async def __aenter__(self) -> AsyncSession:
-        work = await self.open("barrier.transaction", GuardedTransaction)
+        work = await self.open("barrier.transaction", TransactionWork)
         work.call.step.state.after_flush = lambda then: self.store.run(partial(work.after_flush, then))
         return self.store.session
 
@@ -77,7 +77,7 @@ class SyncTransaction(SyncSessionBlock):
     """The context manager for a sync handler."""
 
     def __enter__(self) -> Session:
-        work = self.open("barrier.transaction", GuardedTransaction)
+        work = self.open("barrier.transaction", TransactionWork)
         work.call.step.state.after_flush = lambda then: work.after_flush(then, self.store)
         return self.store.session
 

@@ -11,12 +11,12 @@ from functools import wraps
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from amends._definition.services import BarrierDatabase
-from amends._storage.barrier.acquisition import GuardedCall
-from amends._storage.barrier.effect import Effect, GuardedEffect
+from amends._storage.barrier.acquisition import BarrierCall
+from amends._storage.barrier.effect import Effect, EffectWork
 from amends._storage.barrier.errors import BarrierUseError
 from amends._storage.barrier.guards import AsyncBlock, SyncBlock, WorkT
 from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
-from amends._storage.barrier.transaction import GuardedTransaction, guarded_lookup
+from amends._storage.barrier.transaction import TransactionWork, lookup_work
 from amends.django._store import AsyncDjangoStore, DjangoStore
 from amends.django._transactions import alias_for
 from amends.participant._guards import ActionReader
@@ -33,13 +33,13 @@ _SYNC_ONLY = (
 
 
 class SyncDjangoBlock(SyncBlock[DjangoStore]):
-    """The guard of a sync handler."""
+    """The open barrier of a sync handler."""
 
     def __init__(self, using: str | None, unguarded: Collection[str] = ()) -> None:
         alias = _alias(using)
         super().__init__(alias, lambda: DjangoStore(alias, unguarded), lambda: f"the Django database {alias!r}")
 
-    def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_async: str) -> WorkT:
+    def open_here(self, name: str, make: Callable[[BarrierCall], WorkT], *, if_async: str) -> WorkT:
         """Like `open`, but only in the thread that will commit."""
         threaded = _is_handler_sync()
         if threaded is False:
@@ -50,13 +50,13 @@ class SyncDjangoBlock(SyncBlock[DjangoStore]):
 
 
 class AsyncDjangoBlock(AsyncBlock[AsyncDjangoStore]):
-    """The guard of an async handler."""
+    """The open barrier of an async handler."""
 
     def __init__(self, using: str | None) -> None:
         alias = _alias(using)
         super().__init__(alias, lambda: AsyncDjangoStore(alias), lambda: f"the Django database {alias!r}")
 
-    async def open_here(self, name: str, make: Callable[[GuardedCall], WorkT], *, if_sync: str) -> WorkT:
+    async def open_here(self, name: str, make: Callable[[BarrierCall], WorkT], *, if_sync: str) -> WorkT:
         """Like `open`, with an error message for Django."""
         if _is_handler_sync():
             raise BarrierUseError(if_sync)
@@ -87,7 +87,7 @@ class _Reusable:
         self._using = using
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        cast("SyncDjangoBlock", current_step().state.guard).work.block_error = error
+        cast("SyncDjangoBlock", current_step().state.barrier).work.block_error = error
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.__exit__(kind, error, traceback)
@@ -102,7 +102,7 @@ class Atomic(_Reusable):
 
     def __enter__(self) -> None:
         block = SyncDjangoBlock(self._using, [_alias(database) for database in self._unguarded])
-        block.open_here("amends.django.atomic", GuardedTransaction, if_async=_SYNC_ONLY)
+        block.open_here("amends.django.atomic", TransactionWork, if_async=_SYNC_ONLY)
 
     async def __aenter__(self) -> NoReturn:
         raise BarrierUseError(_SYNC_ONLY)
@@ -125,13 +125,13 @@ class EffectBlock(_Reusable):
     def __enter__(self) -> Effect:
         block = SyncDjangoBlock(self._using)
         problem = "amends.django.effect needs `async with` in an `async def` handler, outside sync_to_async"
-        work = block.open_here("amends.django.effect", GuardedEffect, if_async=problem)
+        work = block.open_here("amends.django.effect", EffectWork, if_async=problem)
         return work.describe()
 
     async def __aenter__(self) -> Effect:
         block = AsyncDjangoBlock(self._using)
         problem = "amends.django.effect needs a plain `with` in a sync handler"
-        work = await block.open_here("amends.django.effect", GuardedEffect, if_sync=problem)
+        work = await block.open_here("amends.django.effect", EffectWork, if_sync=problem)
         return work.describe()
 
 
@@ -209,14 +209,14 @@ def lookup(response: type[T], *, using: str | None = None) -> T:
     """
     name = "amends.django.lookup"
     problem = "an `async def` lookup must `return await amends.django.alookup(...)`"
-    return cast("T", SyncDjangoBlock(using).open_here(name, guarded_lookup(name, response), if_async=problem))
+    return cast("T", SyncDjangoBlock(using).open_here(name, lookup_work(name, response), if_async=problem))
 
 
 async def alookup(response: type[T], *, using: str | None = None) -> T:
     """The async form of `lookup`."""
     name = "amends.django.alookup"
     problem = "a sync lookup must `return amends.django.lookup(...)`"
-    return cast("T", await AsyncDjangoBlock(using).open_here(name, guarded_lookup(name, response), if_sync=problem))
+    return cast("T", await AsyncDjangoBlock(using).open_here(name, lookup_work(name, response), if_sync=problem))
 
 
 def purge(

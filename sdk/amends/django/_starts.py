@@ -14,7 +14,7 @@ from amends._definition.calls.methods import Call
 from amends._definition.parameters import NO_INPUT
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.databases import TEST_ONLY_TRANSACTION
-from amends._storage.barrier.effect import GuardedEffect
+from amends._storage.barrier.effect import EffectWork
 from amends._storage.barrier.guards import current_block
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.starts import start_row
@@ -74,17 +74,17 @@ def start_saga(
     row = start_row(saga, input, saga_id, labels, metadata)
 
     block = current_block()
-    guard = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
-    if using is None and guard is not None:
-        using = guard.store.alias
+    barrier = block if isinstance(block, SyncDjangoBlock | AsyncDjangoBlock) else None
+    if using is None and barrier is not None:
+        using = barrier.store.alias
     alias = outbox_alias(using)
 
     if _in_transaction(alias):
         _warn_if_only_a_test_is_atomic(alias)
         _insert(alias, row)
-    elif guard is not None and guard.store.alias == alias and isinstance(guard.work, GuardedEffect):
+    elif barrier is not None and barrier.store.alias == alias and isinstance(barrier.work, EffectWork):
         # An effect has no transaction until it records its result, and that transaction runs the hooks.
-        guard.work.hooks.append(lambda _: _insert(alias, row))
+        barrier.work.hooks.append(lambda _: _insert(alias, row))
     else:
         raise OutboxUseError(
             f"start_saga needs a transaction on database {alias!r}. Call it inside transaction.atomic() together with "

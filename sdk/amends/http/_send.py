@@ -153,7 +153,7 @@ class _StepScope:
         state = self._step.state
         if state.forbids_remote_writes:
             return "a barrier's transaction cannot roll it back"
-        if state.guard is None and state.needs_row is not None and state.needs_row():
+        if state.barrier is None and state.needs_row is not None and state.needs_row():
             service = state.action_reader and state.action_reader.declared_by
             whose = f"that {service} declares with barrier=" if service else "of this step's compensation or lookup"
             return f"the barrier {whose} would have no record of it"

@@ -150,13 +150,13 @@ class GraphSaga(AttachedSaga):
         digest = self._thread.digest([read.method, read.request.value])
         key = self.tasks.steps.call_key(f"{name} {digest}")
         step = self.tasks.steps.name_step(name, key)
-        name = await self.tasks.watchdog.guard(self.tasks.steps.name_read(step, key))
+        name = await self.tasks.watchdog.watched(self.tasks.steps.name_read(step, key))
         return await self._send(name, key, send)
 
     async def _act(self, step: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
         name = self.tasks.steps.name_step(step, key)
-        guard = self.tasks.watchdog.guard
-        attempt = await guard(self.tasks.steps.request(name))
+        watched = self.tasks.watchdog.watched
+        attempt = await watched(self.tasks.steps.request(name))
         try:
             result = await self._send(name, key, send)
         except StepNameInUseError:
@@ -164,7 +164,7 @@ class GraphSaga(AttachedSaga):
                 raise
             self.tasks.steps.discard(name)
             return await self._act(step, f"{key}+", send)  # the rejected request had no effect, so it may change
-        await guard(self.tasks.steps.accept(name, attempt))
+        await watched(self.tasks.steps.accept(name, attempt))
         return result
 
     async def _send(self, name: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
@@ -173,7 +173,7 @@ class GraphSaga(AttachedSaga):
         except (StepRejected, SagaNotRunningError) as error:
             self.tasks.steps.discard(name)
             if isinstance(error, StepRejected):
-                await self.tasks.watchdog.guard(self.tasks.steps.note_rejection(name, key))
+                await self.tasks.watchdog.watched(self.tasks.steps.note_rejection(name, key))
             raise
 
     def _required(self, name: str, request: Callable[[], Awaitable[Any]]) -> Any:

@@ -84,9 +84,9 @@ def add_row(row: Row, session: Session | AsyncSession | None) -> None:
         writing.add(_sync_session(session), row)
         return
 
-    guard = current_block()
-    if isinstance(guard, AsyncTransaction | SyncTransaction):
-        writing.add(guard.plain_session, row)
+    block = current_block()
+    if isinstance(block, AsyncTransaction | SyncTransaction):
+        writing.add(block.plain_session, row)
         return
 
     try:

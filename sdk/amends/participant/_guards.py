@@ -1,12 +1,12 @@
-"""The contract between the dispatcher and a guard, such as `barrier.transaction`.
+"""The contract between the dispatcher and an open barrier, such as `barrier.transaction`.
 
-A handler opens a guard, which stores itself in the call's state. Leaving the guard's block commits nothing, because the
-work must commit together with the response. After the handler ends:
+A handler opens a barrier, which stores itself in the call's state. Leaving the barrier's block commits nothing, because
+the work must commit together with the response. After the handler ends:
 
-* If the guard already has a `verdict` (the key was seen before), the dispatcher sends it, whatever the handler did.
+* If the barrier already has a `verdict` (the key was seen before), the dispatcher sends it, whatever the handler did.
 * After a normal return, `returned` commits. If that raises, the status is `UNKNOWN`.
 * Otherwise `raised` rolls back and may record a rejection.
-* If the handler or the guard has failed, `explain` may replace the exception.
+* If the handler or the barrier has failed, `explain` may replace the exception.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ class Answer(NamedTuple):
     Attributes:
         abort_reason: UTF-8. If set, it asks for the saga to be rolled back anyway.
         has_conflict: the reply needs `headers.CONFLICT`.
-        unguarded: the handler returned before it opened its guard, so an earlier attempt may have another response.
+        skipped_barrier: the handler returned before it opened its barrier, so an earlier attempt may have another
+            response.
         is_of_action: a compensation did not run, and `response` is the stored response of its action.
     """
 
     response: bytes
     abort_reason: bytes | None = None
     has_conflict: bool = False
-    unguarded: bool = False
+    skipped_barrier: bool = False
     is_of_action: bool = False
 
 
@@ -43,7 +44,7 @@ Verdict: TypeAlias = Answer | Refusal
 
 
 about_to_commit: ContextVar[Callable[[], None] | None] = ContextVar("amends_about_to_commit", default=None)
-"""A hook called just before `Guard.returned`. A rehearsal raises from it to simulate a crash, and `raised` runs."""
+"""A hook called before `OpenBarrier.returned`. A rehearsal raises from it to simulate a crash, and `raised` runs."""
 
 
 class ActionReader(NamedTuple):
@@ -70,11 +71,11 @@ class UndecidedError(Exception):
 
 
 class Decided(BaseException):
-    """Exits the handler because its guard has a verdict, or to restart it. `except Exception` does not catch it."""
+    """Exits the handler because its barrier has a verdict, or to restart it. `except Exception` does not catch it."""
 
 
-class Guard(Protocol):
-    """The guard of an async handler. Either `returned` or `raised` may run, once, and it is never cancelled."""
+class OpenBarrier(Protocol):
+    """The open barrier of an async handler. Either `returned` or `raised` may run, once, and it is never cancelled."""
 
     @property
     def verdict(self) -> Verdict | None:
@@ -94,22 +95,22 @@ class Guard(Protocol):
         ...
 
 
-class SyncGuard(Protocol):
-    """The guard of a sync handler."""
+class SyncOpenBarrier(Protocol):
+    """The open barrier of a sync handler."""
 
     @property
     def verdict(self) -> Verdict | None:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         ...
 
     def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         ...
 
     def raised(self, fault: BaseException) -> Verdict | None:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         ...
 
     def explain(self, error: Exception) -> BaseException | None:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         ...

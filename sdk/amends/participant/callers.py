@@ -27,7 +27,7 @@ class _CallerCheck:
         self._names = frozenset(name.encode() for name in names)
         self._steps_only = steps_only
 
-    def _guard(self, handler: Handler | None, details: grpc.HandlerCallDetails) -> Handler | None:
+    def _with_caller_check(self, handler: Handler | None, details: grpc.HandlerCallDetails) -> Handler | None:
         if handler is None or details.method.startswith("/grpc.health."):
             return handler
         has_step_headers = any(key.startswith("amends-") for key, _ in details.invocation_metadata or ())
@@ -73,7 +73,7 @@ class RequireCaller(_CallerCheck, grpc.aio.ServerInterceptor):
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> Handler | None:
         """Return the handler for one call."""
-        return self._guard(await continuation(handler_call_details), handler_call_details)
+        return self._with_caller_check(await continuation(handler_call_details), handler_call_details)
 
 
 class SyncRequireCaller(_CallerCheck, grpc.ServerInterceptor):
@@ -85,4 +85,4 @@ class SyncRequireCaller(_CallerCheck, grpc.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Handler | None:
         """Return the handler for one call."""
-        return self._guard(continuation(handler_call_details), handler_call_details)
+        return self._with_caller_check(continuation(handler_call_details), handler_call_details)

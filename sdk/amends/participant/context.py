@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends._inference.database_writes import DatabaseWrites
-    from amends.participant._guards import ActionReader, Guard, SyncGuard
+    from amends.participant._guards import ActionReader, OpenBarrier, SyncOpenBarrier
 
 SagaId = NewType("SagaId", str)
 StepName = NewType("StepName", str)
@@ -107,13 +107,13 @@ _TARGETS: Mapping[str, ActionTarget] = {target.value: target for target in Actio
 
 
 class ServedCall(NamedTuple):
-    """What a guard needs to know about the call that a server is dispatching.
+    """What a barrier needs to know about the call that a server is dispatching.
 
     Attributes:
         participant: the participant's name.
         method: "package.Service/Method".
         request: the serialized request, as received.
-        threaded: whether the handler is sync and so needs a `SyncGuard`.
+        threaded: whether the handler is sync and so needs a `SyncOpenBarrier`.
         launch: starts a run of a saga function, if this server can.
     """
 
@@ -147,9 +147,9 @@ class CallState:
     abort_reason: bytes | None = None
     conflicts: frozenset[str] = frozenset()  # the URLs for which the reply needs `headers.CONFLICT`
     answered: bool = False
-    guard: Guard | SyncGuard | None = None
-    guard_start_s: float | None = None  # by `time.monotonic`
-    after_guard: Callable[[], None] | None = None  # runs in the handler's task or thread, once the guard has ended
+    barrier: OpenBarrier | SyncOpenBarrier | None = None
+    barrier_start_s: float | None = None  # by `time.monotonic`
+    after_barrier: Callable[[], None] | None = None  # runs in the handler's task or thread, once the barrier has ended
     served: ServedCall | None = None  # None if a test calls the handler directly
     stored_action: StoredAction | None = None
     action_reader: ActionReader | None = None  # set by a barrier
@@ -172,7 +172,7 @@ class CallState:
 
 @dataclass(frozen=True, slots=True)
 class StoredAction:
-    """The method and serialized response that a guard stored for the action being compensated."""
+    """The method and serialized response that a barrier stored for the action being compensated."""
 
     method: str
     response: bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends._storage.barrier.acquisition import MUST_COMMIT, GuardedCall, RuleMatch, verdict_of
+from amends._storage.barrier.acquisition import MUST_COMMIT, BarrierCall, RuleMatch, verdict_of
 from amends._storage.barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends._storage.barrier.store import Row
 from amends.participant._guards import Answer
@@ -27,7 +27,7 @@ STEP = StepContext.from_metadata(
     )
 )
 SERVED = ServedCall(participant="payments", method="p.S/Pay", request=b"ten", threaded=False)
-CALL = GuardedCall(STEP, SERVED)
+CALL = BarrierCall(STEP, SERVED)
 ROW = Row(
     key="s-1/pay/action",
     method="p.S/Pay",
@@ -124,6 +124,6 @@ def test_request_hash_separates_method_and_bytes() -> None:
         SERVED._replace(method="p.S/Refund"),
         SERVED._replace(method="p.S/Payten", request=b""),
     ]
-    hashes = {GuardedCall(STEP, served).request_hash for served in (SERVED, *others)}
+    hashes = {BarrierCall(STEP, served).request_hash for served in (SERVED, *others)}
     assert len(hashes) == 1 + len(others)
-    assert GuardedCall(STEP, SERVED._replace(participant="other")).request_hash == CALL.request_hash
+    assert BarrierCall(STEP, SERVED._replace(participant="other")).request_hash == CALL.request_hash

@@ -92,7 +92,7 @@ def sets(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveRespo
 GRPCS_WAYS: list[PlainBehaviour] = [aborts, swallows, sets]
 
 
-class RecordingGuard:
+class RecordingBarrier:
     """Records the threads that call it."""
 
     def __init__(self, verdict: Verdict | None) -> None:

@@ -139,7 +139,7 @@ async def test_key_memory_leaves_a_key_to_its_barrier() -> None:
     memory = KeyMemory()
     turned_away = step("a")
     guarded = step("a")
-    guarded.state.guard = object()
+    guarded.state.barrier = object()
     for attempt in (turned_away, guarded):
         await begin_on_loop(memory, attempt)
         memory.end(attempt)

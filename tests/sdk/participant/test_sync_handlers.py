@@ -21,7 +21,7 @@ from tests.sdk.participant.handlers import (
     ENDS,
     GRPCS_WAYS,
     End,
-    RecordingGuard,
+    RecordingBarrier,
     fail,
     later,
     refuse,
@@ -248,14 +248,14 @@ async def test_call_without_a_free_thread_is_turned_away() -> None:
 
 @pytest.mark.invariant("S4")
 async def test_guard_runs_in_handler_thread() -> None:
-    guard = RecordingGuard(None)
+    guard = RecordingBarrier(None)
     threads = set[int]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
         served = current_step().state.served
         assert served is not None
         assert served.threaded
-        current_step().state.guard = guard
+        current_step().state.barrier = guard
         threads.add(threading.get_ident())
         if request.sku == "no":
             refuse()
@@ -269,7 +269,7 @@ async def test_guard_runs_in_handler_thread() -> None:
     assert [(how, where in threads) for how, where in guard.asked] == [("returned", True), ("Rejected", True)]
 
 
-class SlowGuard(RecordingGuard):
+class SlowBarrier(RecordingBarrier):
     """An async guard with a slow commit."""
 
     def __init__(self) -> None:
@@ -292,10 +292,10 @@ class SlowGuard(RecordingGuard):
 
 @pytest.mark.invariant("S4")
 async def test_commit_survives_cancellation_and_shutdown() -> None:
-    guard = SlowGuard()
+    guard = SlowBarrier()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
-        current_step().state.guard = guard  # type: ignore[assignment] # pyright: ignore[reportAttributeAccessIssue] # see there
+        current_step().state.barrier = guard  # type: ignore[assignment] # pyright: ignore[reportAttributeAccessIssue] # see there
         return ReserveResponse()
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0)
@@ -316,7 +316,7 @@ async def test_commit_survives_cancellation_and_shutdown() -> None:
 @pytest.mark.invariant("S4")
 async def test_handler_cannot_override_guard_verdict() -> None:
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-        current_step().state.guard = RecordingGuard(Refusal(code=ABORTED, text="a copy is running"))
+        current_step().state.barrier = RecordingBarrier(Refusal(code=ABORTED, text="a copy is running"))
         try:
             raise Decided
         except BaseException:  # noqa: BLE001 - the planted mistake

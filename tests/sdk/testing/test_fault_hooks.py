@@ -386,7 +386,7 @@ class Guarding(Steps):
     async def Do(self, request: DoRequest, context: Context) -> DoResponse:
         """An action."""
         self.seen.append(current_step())
-        current_step().state.guard = Work(self, request.name)
+        current_step().state.barrier = Work(self, request.name)
         return DoResponse(effect_id=f"e-{request.name}")
 
 
@@ -400,12 +400,12 @@ class Work:
         self._name = name
 
     async def returned(self, response: Message, *, abort_reason: bytes | None) -> Stored:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         self._servicer.done.append(self._name)
         return Stored(response=response.SerializeToString(), abort_reason=abort_reason)
 
     async def raised(self, fault: BaseException) -> None:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         self._servicer.done.append(f"{self._name} rolled back")
 
 

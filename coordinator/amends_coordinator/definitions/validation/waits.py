@@ -78,7 +78,7 @@ def check_branches(definition: pb.SagaDefinition, schema: Schema, violations: Vi
 
             outcomes = branches.outcomes(source.step, reader)
             # A rollback may begin before the wait has ended.
-            if reader in after_rollback and not _is_guarded(after_rollback[reader], source.step):
+            if reader in after_rollback and not _has_condition_on(after_rollback[reader], source.step):
                 outcomes |= {NO_RESPONSE}
             if problem := _invented_value(binding, message, Target(built, binding.target), outcomes):
                 violations.add(path, problem)
@@ -95,7 +95,7 @@ def _branches(definition: pb.SagaDefinition, schema: Schema, longest_us: dict[st
     return Branches(steps, FlowReaders(definition, schema).response_type, sleeps_us)
 
 
-def _is_guarded(step: pb.Step, wait: str) -> bool:
+def _has_condition_on(step: pb.Step, wait: str) -> bool:
     return step.when.step_response.step == wait and not step.when.negated
 
 
@@ -134,11 +134,11 @@ def _invented_value(binding: pb.Binding, message: Descriptor, target: Target, ou
     else:
         why = "have no response"
     read = f"{source.step}.response" + (f".{source.path}" if source.path else "")
-    guard = f"{source.step}.response" + (f".{fields[0].name}" if is_answer else "")
+    tested = f"{source.step}.response" + (f".{fields[0].name}" if is_answer else "")
     return (
         f"{binding.target} is filled from {read}, but {source.step} may {why}, and the field's default would look"
         f" like an answer; declare {binding.target} `| None` (`optional` in protobuf), or run the step"
-        f" when=is_set({guard})"
+        f" when=is_set({tested})"
     )
 
 

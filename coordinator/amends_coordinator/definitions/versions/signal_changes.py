@@ -64,13 +64,13 @@ def signal_changes(old: pb.SagaDefinition, new: pb.SagaDefinition) -> Iterator[s
 
 
 def _waits(
-    definition: pb.SagaDefinition, child_id: str = "", guards: tuple[pb.Condition, ...] = ()
+    definition: pb.SagaDefinition, child_id: str = "", outer_conditions: tuple[pb.Condition, ...] = ()
 ) -> Iterator[tuple[str, _Wait]]:
-    """Yield the waits of a saga and its descendants by address. `guards` has the conditions that lead to the saga."""
+    """Yield the waits of a saga and its descendants by address. `outer_conditions` lead to the saga."""
     schema = Schema(definition.descriptors)
     steps = (*definition.steps, *definition.on_compensated)
     for step in steps:
-        conditions = (*guards, step.when)
+        conditions = (*outer_conditions, step.when)
         for direction, call in calls_of(step):
             if call.HasField("saga"):
                 item = ".N" if step.HasField("for_each") else ""

@@ -22,7 +22,7 @@ class KnownSteps:
     def __init__(self) -> None:
         self.listener: Callable[[str], None] | None = None
         """Called with each accepted step, in the task that accepts it."""
-        self.guard: Callable[[str], None] | None = None
+        self.validator: Callable[[str], None] | None = None
         """Called with each step before its request is sent. It raises to refuse the step."""
         self.recorder: Callable[[str], Awaitable[None]] | None = None
         """Awaited with each step that has succeeded, before the code that requested it continues."""
@@ -57,8 +57,8 @@ class KnownSteps:
     @contextmanager
     def requesting(self, name: str, *, read_only: bool, may_outlive: bool) -> Generator[None]:
         """Mark a step as running. `may_outlive` says that it can still take effect after the block is interrupted."""
-        if self.guard:
-            self.guard(name)
+        if self.validator:
+            self.validator(name)
         if read_only:
             self.read_only.add(name)
 

@@ -106,6 +106,6 @@ def refused_in_run(compensation: Callable[..., Any]) -> Callable[..., Any]:
     async def call_async(*args: object, **kwargs: object) -> object:
         return await call_sync(*args, **kwargs)
 
-    guarded = wraps(compensation)(call_async if inspect.iscoroutinefunction(compensation) else call_sync)
-    vars(guarded)["is_compensation"] = True
-    return guarded
+    wrapper = wraps(compensation)(call_async if inspect.iscoroutinefunction(compensation) else call_sync)
+    vars(wrapper)["is_compensation"] = True
+    return wrapper

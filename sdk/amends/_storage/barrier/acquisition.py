@@ -41,7 +41,7 @@ _HOLDS_WORK = frozenset({RowState.STARTED, RowState.DONE})
 
 
 @dataclass(frozen=True, slots=True)
-class GuardedCall:
+class BarrierCall:
     """A call guarded by a barrier."""
 
     step: StepContext
@@ -117,7 +117,7 @@ class RuleMatch:
     row: Row | None
 
 
-def acquire(store: Store, call: GuardedCall) -> RuleMatch:
+def acquire(store: Store, call: BarrierCall) -> RuleMatch:
     """Acquire the call's rows at the start of a transaction. After `RUN`, the call's own row is `running`.
 
     Raises:
@@ -132,7 +132,7 @@ def acquire(store: Store, call: GuardedCall) -> RuleMatch:
     return _acquire_lookup(store, call)
 
 
-def _acquire_action(store: Store, call: GuardedCall) -> RuleMatch:
+def _acquire_action(store: Store, call: BarrierCall) -> RuleMatch:
     """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
     row = store.insert_or_read(call.own_row(RowState.RUNNING))
     judged = judge_action(store, call, row)
@@ -143,7 +143,7 @@ def _acquire_action(store: Store, call: GuardedCall) -> RuleMatch:
     return RuleMatch(Rule.RUN, None) if store.reopen(call.step.ledger, row) else RuleMatch(Rule.WAIT, None)
 
 
-def judge_action(store: Store, call: GuardedCall, row: Row | None) -> RuleMatch:
+def judge_action(store: Store, call: BarrierCall, row: Row | None) -> RuleMatch:
     """Return the rule for an action, given the row that its insert has found."""
     judged = _judge_own(store, call, Query.ACTION, row)
     if row is None or judged.rule not in {Rule.REPEAT, Rule.RESUME}:
@@ -151,7 +151,7 @@ def judge_action(store: Store, call: GuardedCall, row: Row | None) -> RuleMatch:
     return _judge_undo(store, call, row, if_undone=Rule.REFUSE_LATE) or judged
 
 
-def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule) -> RuleMatch | None:
+def _judge_undo(store: Store, call: BarrierCall, action: Row, *, if_undone: Rule) -> RuleMatch | None:
     """Return the rule for an action that ran, if its compensation has a row too. Its work may then be gone."""
     compensation = store.read(call.step.ledger, call.compensation_key)
     if compensation is None:
@@ -161,7 +161,7 @@ def _judge_undo(store: Store, call: GuardedCall, action: Row, *, if_undone: Rule
     return RuleMatch(if_undone, compensation)
 
 
-def _judge_other_undos(store: Store, call: GuardedCall) -> RuleMatch | None:
+def _judge_other_undos(store: Store, call: BarrierCall) -> RuleMatch | None:
     """Refuse a call whose action's work another saga of its family has undone.
 
     A rejection would not do, because the rollback that follows could undo the saga's other steps a second time.
@@ -173,7 +173,7 @@ def _judge_other_undos(store: Store, call: GuardedCall) -> RuleMatch | None:
     return None
 
 
-def _acquire_action_replay(store: Store, call: GuardedCall) -> RuleMatch:
+def _acquire_action_replay(store: Store, call: BarrierCall) -> RuleMatch:
     """An action replay never runs the block. It leaves a tombstone if the action has no row."""
     row = store.insert_or_read(call.own_row(RowState.NULL))
     judged = _judge_own(store, call, Query.ACTION, row)
@@ -184,7 +184,7 @@ def _acquire_action_replay(store: Store, call: GuardedCall) -> RuleMatch:
     return judged
 
 
-def _acquire_compensation(store: Store, call: GuardedCall) -> RuleMatch:
+def _acquire_compensation(store: Store, call: BarrierCall) -> RuleMatch:
     """Acquire the compensation's row, then the action's. If the first insert succeeds, return the action's row."""
     step = call.step
     row = store.insert_or_read(call.own_row(RowState.RUNNING))
@@ -222,7 +222,7 @@ def _acquire_compensation(store: Store, call: GuardedCall) -> RuleMatch:
     return RuleMatch(rule, action)
 
 
-def _check_action(store: Store, call: GuardedCall, undo_match: RuleMatch) -> RuleMatch:
+def _check_action(store: Store, call: BarrierCall, undo_match: RuleMatch) -> RuleMatch:
     """Check the action's row for a compensation that does not acquire it: a repeat, or one for another participant."""
     step = call.step
     action = None if step.action_key is None else store.read(step.ledger, step.action_key)
@@ -240,7 +240,7 @@ def _check_action(store: Store, call: GuardedCall, undo_match: RuleMatch) -> Rul
     return undo_match
 
 
-def _acquire_unrecorded(store: Store, call: GuardedCall, state: RowState) -> RuleMatch:
+def _acquire_unrecorded(store: Store, call: BarrierCall, state: RowState) -> RuleMatch:
     """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
     if not terms.may_undo_unrecorded(call.step):
         return RuleMatch(Rule.UNRECORDED, None)
@@ -250,7 +250,7 @@ def _acquire_unrecorded(store: Store, call: GuardedCall, state: RowState) -> Rul
     return RuleMatch(Rule.RUN, store.read(ledger, call.action_key))
 
 
-def _acquire_lookup(store: Store, call: GuardedCall) -> RuleMatch:
+def _acquire_lookup(store: Store, call: BarrierCall) -> RuleMatch:
     """Insert a tombstone unless the action has a row. The lookup of a retriable step only reads."""
     query = lookup_of(call.step.kind)
     if query is Query.RETRIABLE_LOOKUP:
@@ -272,7 +272,7 @@ def _acquire_lookup(store: Store, call: GuardedCall) -> RuleMatch:
     return judged
 
 
-def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, bool]:
+def read_action(store: Store, call: BarrierCall) -> tuple[StoredAction | None, bool]:
     """Return the stored response of a compensation's action, and whether it has not happened and never will.
 
     Like the compensation's insert, this waits for a running action and blocks a late one. Commit before using it.
@@ -297,7 +297,7 @@ def read_action(store: Store, call: GuardedCall) -> tuple[StoredAction | None, b
     return stored, False
 
 
-def check_not_purged(store: Store, call: GuardedCall) -> None:
+def check_not_purged(store: Store, call: BarrierCall) -> None:
     """Raise `UndecidedError` if a missing row may have been purged.
 
     Call it after the insert, because a purge advances the horizon before it deletes.
@@ -312,7 +312,7 @@ def check_not_purged(store: Store, call: GuardedCall) -> None:
         )
 
 
-def _judge_own(store: Store, call: GuardedCall, query: Query, row: Row | None) -> RuleMatch:
+def _judge_own(store: Store, call: BarrierCall, query: Query, row: Row | None) -> RuleMatch:
     """Return the rule for the row that a call has found under its own key. None means that it inserted the row."""
     if row is None:
         check_not_purged(store, call)
@@ -324,7 +324,7 @@ def _judge_own(store: Store, call: GuardedCall, query: Query, row: Row | None) -
     return RuleMatch(Rule.REUSED, row)
 
 
-def _key_reused(row: Row, call: GuardedCall) -> Rejected:
+def _key_reused(row: Row, call: BarrierCall) -> Rejected:
     """An older coordinator ignores the reason. The code keeps it from taking the refusal for a rejection."""
     text = (
         f"key {row.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
@@ -335,7 +335,7 @@ def _key_reused(row: Row, call: GuardedCall) -> Rejected:
     return with_code(Rejected(text, reason="BARRIER_KEY_REUSED"), grpc.StatusCode.ABORTED)
 
 
-def prepare_reply(store: Store, matched: RuleMatch, call: GuardedCall) -> tuple[Verdict | None, bool]:
+def prepare_reply(store: Store, matched: RuleMatch, call: BarrierCall) -> tuple[Verdict | None, bool]:
     """Return the rule's verdict, and whether to commit before it is sent. Touches a row that the verdict rests on."""
     verdict = verdict_of(matched, call)
     row = matched.row
@@ -345,7 +345,7 @@ def prepare_reply(store: Store, matched: RuleMatch, call: GuardedCall) -> tuple[
     return verdict, matched.rule in MUST_COMMIT
 
 
-def verdict_of(matched: RuleMatch, call: GuardedCall) -> Verdict | None:  # noqa: PLR0911 - one case for each rule
+def verdict_of(matched: RuleMatch, call: BarrierCall) -> Verdict | None:  # noqa: PLR0911 - one case for each rule
     """Return the reply for a rule, or None if the block must run. An effect handles `RESUME` before calling this."""
     match matched.rule:
         case Rule.RUN:
@@ -377,12 +377,12 @@ def verdict_of(matched: RuleMatch, call: GuardedCall) -> Verdict | None:  # noqa
             )
 
 
-def is_lookup_of_undone(row: Row | None, call: GuardedCall) -> bool:
+def is_lookup_of_undone(row: Row | None, call: BarrierCall) -> bool:
     """Return whether a lookup found an action whose compensation has started."""
     return call.step.direction is Direction.LOOKUP and row is not None and row.state is RowState.UNDONE
 
 
-def _effect_verdict(action: Row | None, call: GuardedCall) -> Verdict:
+def _effect_verdict(action: Row | None, call: BarrierCall) -> Verdict:
     """Answer from the row of an effect without running a block. Only a lookup of an undone effect can succeed."""
     if action is None or not is_lookup_of_undone(action, call):
         return wire.aborted(

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from amends._storage.barrier import acquisition
 from amends._storage.barrier.errors import UndecidedError
-from amends._storage.barrier.guards import GuardedWork
+from amends._storage.barrier.guards import BarrierWork
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Row, Store, Values
 from amends.participant import _wire as wire
@@ -60,7 +60,7 @@ class Effect:
     action_response: Message | None
 
 
-class GuardedEffect(GuardedWork):
+class EffectWork(BarrierWork):
     """Records the start of an effect on entry, and its result after the handler."""
 
     _started_before = False

@@ -1,6 +1,6 @@
 """The life cycle shared by `transaction`, `effect` and `lookup`.
 
-Each implements `GuardedWork` once, for a blocking `Store`. `AsyncBlock` and `SyncBlock` own the stores and connect the
+Each implements `BarrierWork` once, for a blocking `Store`. `AsyncBlock` and `SyncBlock` own the stores and connect the
 work to the participant's dispatcher (see `amends.participant._guards`).
 """
 
@@ -15,7 +15,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from google.protobuf.message import Message
 
-from amends._storage.barrier.acquisition import GuardedCall, read_action
+from amends._storage.barrier.acquisition import BarrierCall, read_action
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError, contention, log, misuse
 from amends._storage.barrier.lock_waits import lock_waits
 from amends._storage.barrier.rules import RowState
@@ -26,7 +26,7 @@ from amends.participant._guards import ActionReader, Decided, Verdict
 from amends.participant.context import Direction, current_step, current_step_or_none
 from amends.participant.errors import NotInStep, Rejected, TryLater
 
-WorkT = TypeVar("WorkT", bound="GuardedWork")
+WorkT = TypeVar("WorkT", bound="BarrierWork")
 StoreT = TypeVar("StoreT", bound=Store)
 AsyncStoreT = TypeVar("AsyncStoreT", bound=AsyncStore)
 
@@ -35,8 +35,8 @@ REPLY_MARGIN_S = 0.1
 """A lock wait ends this long before the deadline, so the reply arrives. It is at most a quarter of the time left."""
 
 
-class GuardedWork(ABC):
-    """The database operations for one guarded call.
+class BarrierWork(ABC):
+    """The database operations for one call with a barrier.
 
     Attributes:
         verdict: the reply decided on entry, or None if the block runs.
@@ -45,7 +45,7 @@ class GuardedWork(ABC):
         hooks: functions that run in the transaction that stores the response.
     """
 
-    def __init__(self, call: GuardedCall) -> None:
+    def __init__(self, call: BarrierCall) -> None:
         self.call = call
         self.verdict: Verdict | None = None
         self.block_error: BaseException | None = None
@@ -125,18 +125,18 @@ class GuardedWork(ABC):
 
 
 class Block:
-    """A guard that holds one `GuardedWork`."""
+    """An open barrier that holds one `BarrierWork`."""
 
-    work: GuardedWork
+    work: BarrierWork
     reader: ActionReader
 
     @property
     def verdict(self) -> Verdict | None:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         return self.work.verdict
 
     def explain(self, error: Exception) -> BaseException | None:
-        """See `Guard`."""
+        """See `OpenBarrier`."""
         advice = misuse(error) if current_step().state.in_barrier_transaction else None
         return contention(error) if advice is None else BarrierUseError(advice)
 
@@ -145,18 +145,18 @@ class Block:
 
     def _exit_handler(self) -> NoReturn:
         if self.work.restarts:
-            self.work.call.step.state.guard = None
+            self.work.call.step.state.barrier = None
         raise Decided
 
 
 class AsyncBlock(Block, Generic[AsyncStoreT]):
-    """The guard of an async handler."""
+    """The open barrier of an async handler."""
 
     def __init__(self, source: object, stores: Callable[[], AsyncStoreT], database: Callable[[], str]) -> None:
         self.reader = ActionReader(source, False, partial(_read_action_on_loop, stores), database)
         self._stores = stores
 
-    async def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
+    async def open(self, name: str, make: Callable[[BarrierCall], WorkT]) -> WorkT:
         """Guard the current call. Raises `Decided` if the block must not run."""
         self.store = self._stores()  # It connects on first use.
         work = self.work = make(_attach(self, name))
@@ -209,13 +209,13 @@ class AsyncBlock(Block, Generic[AsyncStoreT]):
 
 
 class SyncBlock(Block, Generic[StoreT]):
-    """The guard of a sync handler."""
+    """The open barrier of a sync handler."""
 
     def __init__(self, source: object, stores: Callable[[], StoreT], database: Callable[[], str]) -> None:
         self.reader = ActionReader(source, True, partial(_read_action_in_thread, stores), database)
         self._stores = stores
 
-    def open(self, name: str, make: Callable[[GuardedCall], WorkT]) -> WorkT:
+    def open(self, name: str, make: Callable[[BarrierCall], WorkT]) -> WorkT:
         """See `AsyncBlock.open`."""
         self.store = self._stores()
         work = self.work = make(_attach(self, name))
@@ -265,8 +265,8 @@ def current_block() -> Block | None:
     step = current_step_or_none()
     if step is None or step.state.answered:
         return None
-    guard: object = step.state.guard
-    return guard if isinstance(guard, Block) else None
+    block: object = step.state.barrier
+    return block if isinstance(block, Block) else None
 
 
 class _ReadAction:
@@ -275,7 +275,7 @@ class _ReadAction:
     def __init__(self) -> None:
         step = current_step()
         assert step.state.served is not None
-        self.call = GuardedCall(step, step.state.served)
+        self.call = BarrierCall(step, step.state.served)
         self.never_ran = False
 
     def __call__(self, store: Store) -> None:
@@ -304,7 +304,7 @@ async def _read_action_in_thread(stores: Callable[[], Store]) -> bool:
     return work.never_ran
 
 
-def limit_lock_wait(store: Store, call: GuardedCall) -> None:
+def limit_lock_wait(store: Store, call: BarrierCall) -> None:
     """Limit the waits of a thread, which cannot be cancelled, for a connection and for locks.
 
     A cancelled call has an unknown outcome, so a covered task gets a lock timeout too. Its first attempt saves that
@@ -327,14 +327,14 @@ def limit_lock_wait(store: Store, call: GuardedCall) -> None:
         store.set_lock_timeout(f"{limit_ms}ms")
 
 
-async def _acquire_in_time(store: AsyncStore, work: Callable[[Store], None], call: GuardedCall) -> None:
+async def _acquire_in_time(store: AsyncStore, work: Callable[[Store], None], call: BarrierCall) -> None:
     if not await store.acquire(work, _wait_limit_s(call)):
         raise UndecidedError(
             f"timed out claiming key {call.step.key}: a copy of this call is running, or the database is slow"
         )
 
 
-def _wait_limit_s(call: GuardedCall) -> float | None:
+def _wait_limit_s(call: BarrierCall) -> float | None:
     remaining_s = call.step.time_remaining()
     if remaining_s is None:
         return None
@@ -342,8 +342,8 @@ def _wait_limit_s(call: GuardedCall) -> float | None:
     return max(remaining_s - margin_s, 0.001)
 
 
-def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
-    """Make `guard` the guard of the current call. `name` is the public function, for error messages."""
+def _attach(block: AsyncBlock[Any] | SyncBlock[Any], name: str) -> BarrierCall:
+    """Make `block` the barrier of the current call. `name` is the public function, for error messages."""
     try:
         step = current_step()
     except NotInStep:
@@ -358,22 +358,22 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
             f"{name} was opened inside step_context() or after the handler returned, so nothing would commit it; "
             "open it in a handler that a ParticipantServer runs"
         )
-    if step.state.guard is not None:
+    if step.state.barrier is not None:
         raise BarrierUseError(
             f"cannot open {name}: this call has a barrier already; put all its work in one block, and open none under "
             "@service.transaction"
         )
 
-    if served.threaded and isinstance(guard, AsyncBlock):
+    if served.threaded and isinstance(block, AsyncBlock):
         raise BarrierUseError(f"{name} needs a sessionmaker in a sync handler, but it was given an async_sessionmaker")
-    if not served.threaded and isinstance(guard, SyncBlock):
+    if not served.threaded and isinstance(block, SyncBlock):
         raise BarrierUseError(
             f"{name} was given a sessionmaker in an `async def` handler, which would block every other call: use an "
             "async_sessionmaker, or make the handler sync"
         )
 
     declared = step.state.action_reader
-    opened = guard.reader
+    opened = block.reader
     if declared is None or not declared.declared_by:
         # Without `barrier=`, `stored_responses` learns from this which database holds the action's response.
         step.state.action_reader = opened
@@ -386,7 +386,7 @@ def _attach(guard: AsyncBlock[Any] | SyncBlock[Any], name: str) -> GuardedCall:
     if step.state.restarts_with_action and step.direction is Direction.ACTION:
         raise Decided  # A compensation has replayed its action only to learn the database.
 
-    step.state.guard = guard
+    step.state.barrier = block
     # `lost_locks` measures from here how long the call has lost to other transactions.
-    step.state.guard_start_s = time.monotonic()
-    return GuardedCall(step, served)
+    step.state.barrier_start_s = time.monotonic()
+    return BarrierCall(step, served)

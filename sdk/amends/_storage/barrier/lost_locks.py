@@ -41,7 +41,7 @@ def note_loss(step: StepContext, conflict: str, error: BaseException | None) -> 
     """Log `error` once per call: when the call has lost for too long, or when an attempt has missed its deadline."""
     now_s = time.monotonic()
     losses = _losses_of(step.ledger_key, step.step_time)
-    losses.start_s = losses.start_s or step.state.guard_start_s or now_s
+    losses.start_s = losses.start_s or step.state.barrier_start_s or now_s
     lost_s = now_s - losses.start_s
 
     budget_ms = step.header(headers.RETRY_BUDGET) or ""

@@ -9,10 +9,10 @@ from google.protobuf.message import DecodeError, Message
 
 from amends._definition.payloads import message_class
 from amends._storage.barrier import acquisition
-from amends._storage.barrier.acquisition import GuardedCall
+from amends._storage.barrier.acquisition import BarrierCall
 from amends._storage.barrier.coverage import watch_other_connections
 from amends._storage.barrier.errors import UNDEFINED_TABLE, BarrierUseError, UndecidedError, sqlstate_of
-from amends._storage.barrier.guards import GuardedWork, limit_lock_wait
+from amends._storage.barrier.guards import BarrierWork, limit_lock_wait
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Store
 from amends.errors import DefinitionError
@@ -22,7 +22,7 @@ from amends.participant.context import Direction, StoredAction
 from amends.participant.errors import Rejected
 
 
-class GuardedTransaction(GuardedWork):
+class TransactionWork(BarrierWork):
     """Lends a transaction to the handler, forbids committing it, and detects if the handler ended it another way."""
 
     def enter(self, store: Store) -> None:
@@ -106,16 +106,16 @@ class GuardedTransaction(GuardedWork):
         return verdict
 
 
-def guarded_lookup(name: str, response: type[object]) -> Callable[[GuardedCall], GuardedWork]:
+def lookup_work(name: str, response: type[object]) -> Callable[[BarrierCall], BarrierWork]:
     """Check the response class, and return the work to open. `name` is the public function."""
     try:
-        return partial(_GuardedLookup, response=message_class(response))
+        return partial(_LookupWork, response=message_class(response))
     except DefinitionError:
         raise BarrierUseError(f"{name} needs the action's response class, got {response!r}") from None
 
 
-class _GuardedLookup(GuardedWork):
-    def __init__(self, call: GuardedCall, response: type[Message]) -> None:
+class _LookupWork(BarrierWork):
+    def __init__(self, call: BarrierCall, response: type[Message]) -> None:
         super().__init__(call)
         self._response = response
 

@@ -330,7 +330,7 @@ class Steps:
         self._known_steps.is_assumed = True
 
     def watch(self, on_request: Callable[[str], None], on_accept: Callable[[str], None]) -> None:
-        self._known_steps.guard = on_request
+        self._known_steps.validator = on_request
         self._known_steps.listener = on_accept
 
     def record_with(self, recorder: Callable[[str], Awaitable[None]]) -> None:

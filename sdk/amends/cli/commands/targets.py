@@ -173,7 +173,9 @@ def _imported(place: str) -> ModuleType:
     except BUILDER_ERRORS:
         raise
     except SystemExit as error:
-        raise CommandError(*_unguarded(place, f"it ended the process (exit {error.code})"), exit_code=USAGE) from error
+        raise CommandError(
+            *_import_failure(place, f"it ended the process (exit {error.code})"), exit_code=USAGE
+        ) from error
     except ModuleNotFoundError as error:
         raise CommandError(*_missing_module(place, error), exit_code=USAGE) from error
     except ImportError as error:
@@ -185,7 +187,7 @@ def _imported(place: str) -> ModuleType:
             raise CommandError(f"{place} can't be imported: {error}", *hint, exit_code=USAGE) from error
 
         reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-        raise CommandError(*_unguarded(f"{place}{_line(error, place)}", reason), exit_code=USAGE) from error
+        raise CommandError(*_import_failure(f"{place}{_line(error, place)}", reason), exit_code=USAGE) from error
 
 
 def _imported_with_django(place: str) -> ModuleType:
@@ -300,7 +302,7 @@ def _missing_module(place: str, error: ModuleNotFoundError) -> list[str]:
     ]
 
 
-def _unguarded(place: str, reason: str) -> list[str]:
+def _import_failure(place: str, reason: str) -> list[str]:
     return [
         f"{place} can't be imported: {reason}",
         'A module is imported to find its sagas; what it runs belongs under `if __name__ == "__main__":`.',

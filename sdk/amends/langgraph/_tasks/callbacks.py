@@ -325,7 +325,7 @@ class Tasks(GraphCallbackHandler):
 
     def _store_from_thread(self) -> None:
         if running_loop() is None:  # a sync node has invoked a subgraph
-            NodeRunner(self.loop).run(lambda: self.watchdog.guard(self.steps.store()))
+            NodeRunner(self.loop).run(lambda: self.watchdog.watched(self.steps.store()))
 
 
 class _Store(BaseCallbackHandler):

@@ -48,7 +48,7 @@ class Watchdog:
     def __init__(self) -> None:
         self._patience_s = PATIENCE_S
 
-    async def guard(self, work: Awaitable[T]) -> T:
+    async def watched(self, work: Awaitable[T]) -> T:
         """Await work that uses the checkpointer, or raise `GraphRunError` if it holds a thread in a deadlock."""
         if not _HOLDS_THREAD.get():
             return await work

@@ -124,7 +124,7 @@ class Executor:
         await wait_on_loop(other, step)
 
     async def run(self, work: Coroutine[Any, Any, Verdict]) -> Verdict:
-        """Run the handler and its guard."""
+        """Run the handler and its barrier."""
         return await work
 
 
@@ -158,7 +158,7 @@ class Call:
                 trailers = (*trailers, (headers.ACTION_RESPONSE, "1"))
             if verdict.has_conflict:
                 trailers = (*trailers, (headers.CONFLICT, "1"))
-            if verdict.unguarded:
+            if verdict.skipped_barrier:
                 # The handler skipped its barrier, so the coordinator must not assume that other attempts are covered.
                 trailers = (*trailers, (headers.SEALED, "0"))
             # Without this trailer the coordinator must assume an older barrier, and marks the saga `unproven`.

@@ -162,18 +162,19 @@ class KeyMemory:
     def end(self, step: StepContext) -> None:
         """Release the step's key.
 
-        A guarded call is not remembered: the database knows which request owns the key, and it may not be this one.
+        A call with a barrier is not remembered: the database knows which request owns the key, and it may not be this
+        one.
         """
         with self._lock:
             key = step.ledger_key
             fingerprint = self._running.pop(key)
-            if step.state.guard is None:
+            if step.state.barrier is None:
                 self._ended[key] = fingerprint
                 self._ended.move_to_end(key)
                 if len(self._ended) > self._limit:
                     self._ended.popitem(last=False)
             else:
-                self._ended.pop(key, None)  # An earlier attempt may have ended before it opened its guard.
+                self._ended.pop(key, None)  # An earlier attempt may have ended before it opened its barrier.
             waiters = self._waiting.pop(key, ()) if self._waiting else ()
         if waiters:
             _wake(waiters)

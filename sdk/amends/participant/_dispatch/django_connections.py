@@ -3,7 +3,7 @@
 Without this, one dropped connection fails every later call in its thread. Nothing here imports Django before the
 application has. A connection inside `transaction.atomic()`, such as a `TestCase`'s, is left alone.
 
-* A sync handler's thread recycles its own connections, before the handler and after its guard has committed.
+* A sync handler's thread recycles its own connections, before the handler and after its barrier has committed.
 * Async handlers share the thread of `sync_to_async`. Recycling is queued there but not awaited, so a busy thread delays
   no handler that does not need it. While another handler runs, a connection may have a cursor in use and outlives
   `CONN_MAX_AGE`.
@@ -56,7 +56,7 @@ def is_configured() -> bool:
 
 @contextmanager
 def around_sync_call() -> Generator[None]:
-    """Wrap a sync handler and its guard, in their thread."""
+    """Wrap a sync handler and its barrier, in their thread."""
     before = _own_connections()
     _watch_if_needed(before)
     with _lock:
@@ -77,7 +77,7 @@ def around_sync_call() -> Generator[None]:
 
 @asynccontextmanager
 async def around_async_call() -> AsyncGenerator[None]:
-    """Wrap an async handler and its guard."""
+    """Wrap an async handler and its barrier."""
     call = object()
     token = _in_async_call.set(True)
     _async_calls.add(call)

@@ -16,7 +16,7 @@
    * It returns a wrong value: logged, and sent as `INTERNAL`.
    * The call is cancelled: nothing is sent.
 
-4. If the handler opened a guard, the guard commits or rolls back and may replace the result (see `_guards`).
+4. If the handler opened a barrier, that barrier commits or rolls back and may replace the result (see `_guards`).
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ from amends.participant._dispatch.long_steps import LongSteps
 from amends.participant._dispatch.python_steps.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.tracing import StepSpan, server_span
-from amends.participant._guards import Answer, Guard, SyncGuard, Verdict, about_to_commit
+from amends.participant._guards import Answer, OpenBarrier, SyncOpenBarrier, Verdict, about_to_commit
 from amends.participant.context import (
     CURRENT_STEP,
     Direction,
@@ -141,7 +141,7 @@ class StepCalls:
         self.limiter = Limiter(threads)
         self._late_results = LateResults()
         self._watchdog = Watchdog(is_enabled=not virtual_time)
-        self._guarded_methods: set[str] = set()
+        self._barrier_methods: set[str] = set()
 
         self.streaming_instance_id: str | None = None  # set if the server accepts call streams
         self.launch: Callable[..., Awaitable[None]] | None = None  # set if it runs saga functions
@@ -177,8 +177,8 @@ class StepCalls:
                 return await self._run_retry(run, call, step)
             finally:
                 self._keys.end(step)
-                if step.state.guard is not None:
-                    self._guarded_methods.add(method.name)
+                if step.state.barrier is not None:
+                    self._barrier_methods.add(method.name)
         except LimitReachedError as reached:
             return wire.full(reached.name, reached.delay_s, reached.rate, participant=self.participant)
         except (MalformedStepError, KeyInUseError) as error:
@@ -195,10 +195,10 @@ class StepCalls:
             self._late_results.join(step)
         await call.executor.wait(other, step)
 
-    def _skipped_its_guard(self, call: Call, step: StepContext) -> bool:
-        """A handler that has never opened a guard may implement the barrier itself, but then it ignores step terms."""
+    def _skipped_its_barrier(self, call: Call, step: StepContext) -> bool:
+        """A handler that has never opened a barrier may implement one itself, but then it ignores step terms."""
         asks_barrier = REPLAY in call.metadata or LACKS_RESPONSE in call.metadata
-        return step.state.guard is None and (call.method.name in self._guarded_methods or asks_barrier)
+        return step.state.barrier is None and (call.method.name in self._barrier_methods or asks_barrier)
 
     def _step(self, call: Call) -> StepContext | None:
         """Parse the step and check that the call may run."""
@@ -235,8 +235,8 @@ class StepCalls:
         if verdict.is_of_action and WRAP_RESPONSE in call.metadata:
             # The body must say that nothing ran. If only a trailer did, its loss would make this OK mean "undone".
             return Answer(RecoveredResponse(action_response=verdict.response).SerializeToString())
-        if self._skipped_its_guard(call, step):
-            return verdict._replace(unguarded=True)
+        if self._skipped_its_barrier(call, step):
+            return verdict._replace(skipped_barrier=True)
         return verdict
 
     async def _run_within_limits(self, call: Call, step: StepContext | None) -> Verdict:
@@ -272,7 +272,7 @@ class StepCalls:
         if is_lost or left_s < timeout_s / 2:
             if timeout_s and not left_s and isinstance(verdict, Answer):
                 _warn_of_late_success(call, step)
-            if step.state.guard is None:  # A barrier stores the result itself.
+            if step.state.barrier is None:  # A barrier stores the result itself.
                 self._keep_for_retry(step, verdict, context, is_lost=is_lost)
         return verdict
 
@@ -393,7 +393,7 @@ async def _run_with_django(call: Call, step: StepContext | None) -> Verdict:
 
 
 async def _run(call: Call, step: StepContext | None) -> Verdict:
-    """Run the handler, then let its guard commit or roll back."""
+    """Run the handler, then let its barrier commit or roll back."""
     returned: object = None
     error: BaseException | None = None
     try:
@@ -403,7 +403,7 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
         if isinstance(error, Rejected | TryLater | WiringFault):
             error.message = refusal_message(error, error.message)
 
-    # The review comes before the guard, which must not record a refusal that the handler's writes contradict.
+    # The review comes before the barrier, which must not record a refusal that the handler's writes contradict.
     if step is not None and (step.state.writes is not None or step.state.reports is not None):
         is_refused = isinstance(error, NotDone | grpc.aio.AbortError) or _code(call.executor.context) != 0
         if is_refused and step.state.writes is not None:
@@ -416,8 +416,8 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
             context = call.executor.context
             error = doubt_of_status(step, _context_status(context).code, context.trailing_metadata()) or error
 
-    if step is not None and step.state.guard is not None:
-        verdict = await _conclude(step.state.guard, call, step, returned, error)
+    if step is not None and step.state.barrier is not None:
+        verdict = await _conclude(step.state.barrier, call, step, returned, error)
         if verdict is not None:
             return verdict
 
@@ -485,38 +485,38 @@ def _not_async(call: Call, returned: Awaitable[object]) -> TypeError:
 
 
 async def _conclude(
-    guard: Guard | SyncGuard, call: Call, step: StepContext, returned: object, error: BaseException | None
+    barrier: OpenBarrier | SyncOpenBarrier, call: Call, step: StepContext, returned: object, error: BaseException | None
 ) -> Verdict | None:
-    """Run the guard in the step's context, which the application's session factory and listeners may read."""
+    """Run the barrier in the step's context, which the application's session factory and listeners may read."""
     token = CURRENT_STEP.set(step)
     try:
-        verdict = await _guarded(guard, call, step, returned, error)
+        verdict = await _barrier_verdict(barrier, call, step, returned, error)
         if verdict is None and error is not None:
             raise error
     except Exception as failure:
-        explained = guard.explain(failure)
+        explained = barrier.explain(failure)
         if explained is None:
             raise
         raise explained from failure
     except asyncio.CancelledError:
         if isinstance(error, Exception):
-            guard.explain(error)  # No reply is sent, but this logs a lost lock.
+            barrier.explain(error)  # No reply is sent, but this logs a lost lock.
         raise
     finally:
         # The transaction has ended, so a later write must not be reported as one that bypassed the barrier.
         step.state.barrier_connection = None
-        if step.state.after_guard is not None:
-            step.state.after_guard()
+        if step.state.after_barrier is not None:
+            step.state.after_barrier()
         CURRENT_STEP.reset(token)
     return verdict
 
 
-async def _guarded(
-    guard: Guard | SyncGuard, call: Call, step: StepContext, returned: object, error: BaseException | None
+async def _barrier_verdict(
+    barrier: OpenBarrier | SyncOpenBarrier, call: Call, step: StepContext, returned: object, error: BaseException | None
 ) -> Verdict | None:
-    """Return the guard's verdict, or None to reply as if there were no guard."""
-    if guard.verdict is not None and (error is None or not _must_propagate(error, call)):
-        return guard.verdict
+    """Return the barrier's verdict, or None to reply as if there were no barrier."""
+    if barrier.verdict is not None and (error is None or not _must_propagate(error, call)):
+        return barrier.verdict
 
     if error is None and isinstance(returned, call.method.response) and _code(call.executor.context) == 0:
         try:
@@ -524,19 +524,19 @@ async def _guarded(
             if (hook := about_to_commit.get()) is not None:
                 hook()
         except BaseException as crash:
-            await _finish_guard(guard.raised(crash))
+            await _finish_barrier(barrier.raised(crash))
             raise
-        return await _finish_guard(guard.returned(returned, abort_reason=step.state.abort_reason))
+        return await _finish_barrier(barrier.returned(returned, abort_reason=step.state.abort_reason))
 
     ended_by_context = error is None or isinstance(error, grpc.aio.AbortError)
     refused = _context_rejection(call.executor.context, step) if ended_by_context else None
-    return await _finish_guard(
-        guard.raised(refused or error or RuntimeError("the handler answered without a response"))
+    return await _finish_barrier(
+        barrier.raised(refused or error or RuntimeError("the handler answered without a response"))
     )
 
 
-async def _finish_guard(result: Verdict | Coroutine[Any, Any, Verdict | None] | None) -> Verdict | None:
-    """Await an async guard's commit or rollback, which a cancellation must not interrupt."""
+async def _finish_barrier(result: Verdict | Coroutine[Any, Any, Verdict | None] | None) -> Verdict | None:
+    """Await an async barrier's commit or rollback, which a cancellation must not interrupt."""
     return await run_to_completion(result, name="amends-guard") if isinstance(result, Coroutine) else result
 
 
@@ -587,7 +587,7 @@ def doubt_of_status(
 
 
 def _context_rejection(context: HandlerContext, step: StepContext) -> Rejected | None:
-    """Convert a rejection code set on the context to `Rejected`, so that the guard records it."""
+    """Convert a rejection code set on the context to `Rejected`, so that the barrier records it."""
     status = _context_status(context)
     if not is_rejection(step, status.code):
         return None

@@ -563,7 +563,7 @@ class Cases:
         item: int = 0,
     ) -> FaultCase:
         """Build a case. `before` injects the faults that lead to the call; `call` overrides its name."""
-        is_guarded = step.has_action and not step.lookup and has_barrier_lookup(step.action.call.method)
+        asks_barrier = step.has_action and not step.lookup and has_barrier_lookup(step.action.call.method)
         return FaultCase(
             saga=self._saga.name,
             step=_target(step, item),
@@ -573,9 +573,10 @@ class Cases:
             ends=ends,
             troubles=lambda: (*fault.injectors(_target(step, item), direction), *before()),
             setup=before,
-            has_barrier_lookup=is_guarded,
+            has_barrier_lookup=asks_barrier,
             kind=step.kind,
-            is_transaction=is_guarded and (not step.compensation or has_barrier_lookup(step.compensation.call.method)),
+            is_transaction=asks_barrier
+            and (not step.compensation or has_barrier_lookup(step.compensation.call.method)),
         )
 
 

@@ -119,7 +119,7 @@ class Fault(Protocol):
         ...
 
     def commit(self, site: CallSite) -> None:
-        """Run in the participant just before a guard (`amends.barrier`) commits a handler's work.
+        """Run in the participant just before `amends.barrier` commits a handler's work.
 
         Raise any exception to simulate a crash: nothing is committed and the coordinator gets no reply.
         """

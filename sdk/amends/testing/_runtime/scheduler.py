@@ -246,8 +246,8 @@ class Scheduler:
         step = current_step_or_none() if place else None
         call = lane.call_name if step is None else f"{step.step}/{step.direction}"
         lane.visits[call, place] += 1
-        guarded = step is not None and step.state.guard is not None
-        point = Point(call, place, lane.visits[call, place], guarded, continues)
+        in_barrier = step is not None and step.state.barrier is not None
+        point = Point(call, place, lane.visits[call, place], in_barrier, continues)
         lane.points.append(point)
 
         # A paused handler's deadline keeps running, so another lane's sleep must not use it up.

@@ -19,14 +19,14 @@ class Point:
         call: The call that the lane is making, such as "reserve/action".
         place: Where its handler is. Empty before the handler starts.
         visit: How many times the lane has been at this place in this call, from 1.
-        guarded: Whether the handler has opened its barrier.
+        in_barrier: Whether the handler has opened its barrier.
         continues: Whether the previous point belongs to the same library call.
     """
 
     call: str
     place: Place
     visit: int
-    guarded: bool = field(default=False, compare=False)
+    in_barrier: bool = field(default=False, compare=False)
     continues: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:

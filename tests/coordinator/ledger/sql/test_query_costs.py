@@ -310,7 +310,7 @@ def test_gauges_make_no_lookup_for_a_sleeping_saga(dialect):
 @pytest.mark.parametrize("dialect", ["sqlite"], indirect=True)
 def test_version_check_of_a_batch(dialect):
     expected = [("RUNNING-1", 1, NODE), ("missing", 1, NODE)]
-    assert_constant_cost(dialect, partial(direct.Guard(schema.saga).fetch, seen=expected))
+    assert_constant_cost(dialect, partial(direct.VersionCheck(schema.saga).fetch, seen=expected))
 
 
 @pytest.mark.skipif(not direct.MULTI_ROW, reason="UPDATE FROM needs SQLite 3.33")

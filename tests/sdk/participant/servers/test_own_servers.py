@@ -29,7 +29,7 @@ from amends import (
 )
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer, add_InventoryServiceServicer_to_server
-from tests.sdk.participant.handlers import ENDS, GRPCS_WAYS, End, RecordingGuard, fail, refuse
+from tests.sdk.participant.handlers import ENDS, GRPCS_WAYS, End, RecordingBarrier, fail, refuse
 from tests.sdk.participant.plain_client import (
     LONG_S,
     OK,
@@ -220,11 +220,11 @@ async def test_sync_server_enforces_keys_and_capacity() -> None:
 
 @pytest.mark.invariant("S4")
 async def test_guard_runs_in_sync_server_thread() -> None:
-    guard = RecordingGuard(None)
+    guard = RecordingBarrier(None)
     threads = list[int]()
 
     def behaviour(request: ReserveRequest, context: grpc.ServicerContext) -> ReserveResponse:
-        current_step().state.guard = guard
+        current_step().state.barrier = guard
         threads.append(threading.get_ident())
         if request.sku == "no":
             refuse()

@@ -53,9 +53,9 @@ class MultiRow:
         chosen = query.where(id_column == any_(bindparam("ids", type_=ARRAY(Text()))))
         return ByIds(str(chosen.compile(dialect=self._compiler)))
 
-    def guard(self, table: Table) -> Guard:
+    def version_check(self, table: Table) -> VersionCheck:
         versions = select(table.c.id, table.c.version, table.c.owner, table.c.written_by).order_by(table.c.id)
-        return Guard(self.select_by_id(versions.with_for_update(key_share=True, skip_locked=True), table.c.id))
+        return VersionCheck(self.select_by_id(versions.with_for_update(key_share=True, skip_locked=True), table.c.id))
 
 
 class Values(NamedTuple):
@@ -82,7 +82,7 @@ class ByIds(NamedTuple):
         return [*connection.exec_driver_sql(self.text, {"ids": list(ids)})]
 
 
-class Guard(NamedTuple):
+class VersionCheck(NamedTuple):
     """Locks the sagas in id order, skipping locked rows, and compares them in Python."""
 
     versions: ByIds

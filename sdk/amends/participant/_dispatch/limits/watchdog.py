@@ -68,7 +68,7 @@ def _warn(call: Call, step: StepContext, running_s: float) -> None:
     held = ["its idempotency key"]
     if call.method.sync:
         held.append("a thread")
-    if step.state.guard is not None:
+    if step.state.barrier is not None:
         held.append("a barrier transaction")
     held += [f"a slot of {limit.name}" for limit in call.method.limits if limit.concurrency < math.inf]
 

@@ -197,12 +197,12 @@ class DeclaredBarrier:
         The handler may open its barrier with a session factory that has the same URL but another schema. If the action
         is there, the handler would get None for its response and undo nothing.
         """
-        # With this flag, a barrier that finds the action rolls back, removes its guard and raises `Decided`.
+        # With this flag, a barrier that finds the action rolls back, removes itself from the call and raises `Decided`.
         step.state.restarts_with_action = True
         try:
             return await behaviour(undo_request, context)
         except Decided:
-            if step.state.guard is not None:  # The barrier has an ordinary answer, such as "nothing to undo".
+            if step.state.barrier is not None:  # The barrier has an ordinary answer, such as "nothing to undo".
                 raise
 
         text = f"the barrier of step {step.step} has a response that the barrier= of {self._service} lacks: correct it"

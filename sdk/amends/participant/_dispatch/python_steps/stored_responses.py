@@ -138,7 +138,7 @@ class StoredResponses:
                 return await self._compensate_unanswered(step, behaviour, undo_request, context)
             return await behaviour(undo_request, context)
         finally:
-            if step.state.guard is not None and "amends.http" in sys.modules and not self._needs_row():
+            if step.state.barrier is not None and "amends.http" in sys.modules and not self._needs_row():
                 emit(UNFORESEEN_BARRIER(self._step.name, service=self._step.service.name))
 
     async def _compensate_unanswered(
@@ -236,7 +236,7 @@ class StoredResponses:
     def _may_have_skipped(self, step: StepContext, *, never_ran: bool | None) -> bool:
         """Return whether the compensation may have left work in place because it got None."""
         function = self._step.compensation_function
-        if never_ran or step.state.guard is not None or function is None:
+        if never_ran or step.state.barrier is not None or function is None:
             return False
         if not self._may_have_barrier(step, never_ran=never_ran):
             return False
@@ -271,8 +271,8 @@ class StoredResponses:
 
 
 def _has_found(step: StepContext) -> bool:
-    """Return whether the action's stored response was read, and no guard is open, so the function can start with it."""
-    return step.state.stored_action is not None and step.state.guard is None
+    """Return whether the action's stored response was read, and no barrier is open, so the function can start."""
+    return step.state.stored_action is not None and step.state.barrier is None
 
 
 def _copy(undo_request: Any) -> Any:

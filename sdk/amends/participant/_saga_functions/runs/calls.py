@@ -177,10 +177,10 @@ class Calls:
         return step in self.slow if step.cancellation is OnCancel.ABANDON else step.is_unwanted
 
     def _may_pay(self, step: AskedCall) -> bool:
-        is_guarded = (
+        is_tried_past_pivot = (
             step.handles_failure and self._history.is_past_point_of_no_return and step.kind is not StepKind.READ_ONLY
         )
-        return not (step.is_unwanted or step.is_discarded) and (is_guarded or not step.is_harmless)
+        return not (step.is_unwanted or step.is_discarded) and (is_tried_past_pivot or not step.is_harmless)
 
     def _awaits_cleanup(self, *, is_point_of_no_return: bool) -> bool:
         """Whether a new call must wait until a cancelled one has failed, or the function compensates it.

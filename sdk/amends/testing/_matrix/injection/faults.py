@@ -150,7 +150,7 @@ class Injector:
         """Run after the write that commits the child of a call."""
 
     def before_commit(self, site: CallSite) -> None:
-        """In the participant, just before a guard commits."""
+        """In the participant, just before a barrier commits."""
 
 
 class _CallInjector(Injector, ABC):

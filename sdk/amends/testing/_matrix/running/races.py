@@ -118,15 +118,15 @@ def _schedules(search: Search, runs: Sequence[Scheduler], seed: int) -> Iterator
             can_overlap = True
         points = [point for point in _first_and_last(later_points) if search.is_tried(point)]
         if search.share_key and all(_has_opened_barrier(lane) for lane in lanes):
-            points = [point for point in points if not point.guarded]
+            points = [point for point in points if not point.in_barrier]
             seeded_runs = 0
         kept = random.Random(seed).sample(points, min(len(points), MOST_SWITCHES))
         locked: set[str] = set()  # calls whose barrier transaction stops the other lanes until the call ends
         for point in points:
-            if point in kept and not (point.guarded and point.call in locked):
+            if point in kept and not (point.in_barrier and point.call in locked):
                 yield SwitchOnce(first, point)
                 switched_lanes = runs[-1].lanes
-                if point.guarded and switched_lanes and switched_lanes[first].made_wait:
+                if point.in_barrier and switched_lanes and switched_lanes[first].made_wait:
                     locked.add(point.call)
     if can_overlap:
         yield LockStep(search.firsts[0])
@@ -136,7 +136,7 @@ def _schedules(search: Search, runs: Sequence[Scheduler], seed: int) -> Iterator
 
 
 def _has_opened_barrier(lane: Lane) -> bool:
-    return any(point.guarded for point in lane.points)
+    return any(point.in_barrier for point in lane.points)
 
 
 def _first_and_last(points: Sequence[Point]) -> Iterator[Point]:

@@ -157,7 +157,7 @@ class Script(RunFactory):
         return result
 
     def commit(self, site: CallSite) -> None:
-        """In a participant, just before a guard commits."""
+        """In a participant, just before a barrier commits."""
         for injector in self.injectors:
             injector.before_commit(replace(site, step=self._path(site.saga_id) + site.step))
 
