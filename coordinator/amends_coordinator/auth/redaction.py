@@ -28,7 +28,7 @@ MAX_DEPTH = 100  # protobuf's own limit restarts inside each `Any`
 _ANY = "google.protobuf.Any"
 
 _types: WeakKeyDictionary[Schema, dict[str, tuple[type[Message], bool]]] = WeakKeyDictionary()
-"""Each type's class, and whether it can hold a marked field. Most cannot, and their fields are not visited."""
+"""Each type's class, and whether it can hold a sensitive field. Most cannot, and their fields are not visited."""
 
 
 def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> bytes:
@@ -38,7 +38,7 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
         if type_name not in known:
             descriptor = schema.message(type_name)
             kind = message_class(descriptor)
-            sensitive = any(map(_may_be_marked, reachable_types(descriptor)))
+            sensitive = any(map(_may_be_sensitive, reachable_types(descriptor)))
             known[type_name] = (kind, sensitive)
         kind, sensitive = known[type_name]
         message = kind.FromString(value)
@@ -56,8 +56,8 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
 
 
 def may_be_masked(type_name: str, schema: Schema) -> bool:
-    """Whether a message of this type can hold a marked field."""
-    return any(map(_may_be_marked, reachable_types(schema.message(type_name))))
+    """Whether a message of this type can hold a sensitive field."""
+    return any(map(_may_be_sensitive, reachable_types(schema.message(type_name))))
 
 
 def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the class is built at run time
@@ -92,6 +92,6 @@ def _mask(message: Any, field: FieldDescriptor) -> None:
         message.ClearField(field.name)
 
 
-def _may_be_marked(descriptor: Descriptor) -> bool:
+def _may_be_sensitive(descriptor: Descriptor) -> bool:
     is_open = descriptor.full_name == _ANY or bool(descriptor.extension_ranges)
     return is_open or any(field.GetOptions().debug_redact for field in descriptor.fields)

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 class AbortVerdict(Enum):
     """What an abort request does."""
 
-    MARK = "accepted, and the saga is marked for its executor"
-    RECORD = "accepted, and the saga, which rolls back already, is marked so that no filter reruns it"
-    UNCHANGED = "accepted, but there is nothing left to mark"
+    STOP = "accepted, and the saga's executor must stop it"
+    RECORD = "accepted, and the saga, which rolls back already, is flagged so that no filter reruns it"
+    UNCHANGED = "accepted, but there is nothing left to change"
     REFUSED = "the saga is past its point of no return"
 
 
@@ -37,7 +37,7 @@ def judge_abort(
     if abort_requested:
         return AbortVerdict.UNCHANGED
     if state is SagaState.RUNNING:
-        return AbortVerdict.REFUSED if point_of_no_return_passed else AbortVerdict.MARK
+        return AbortVerdict.REFUSED if point_of_no_return_passed else AbortVerdict.STOP
     # A client-driven saga has no rerun, and its client aborts it after every failure.
     return AbortVerdict.UNCHANGED if is_client_driven else AbortVerdict.RECORD
 
@@ -48,7 +48,7 @@ def abort_failure(message: str, now: Instant) -> Failure:
 
 
 def abort_changes(now: Instant) -> dict[str, object]:
-    """Return the fields that `AbortVerdict.MARK` sets, besides the failure. The saga's columns have the same names."""
+    """Return the fields that `AbortVerdict.STOP` sets, besides the failure. The saga's columns have the same names."""
     return {"abort_requested": True, "due_time": now, "updated_time": now, "progress_time": now}
 
 
@@ -60,7 +60,7 @@ def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
         point_of_no_return_passed=saga.point_of_no_return_passed,
         is_client_driven=saga.is_opened,
     )
-    if verdict is AbortVerdict.MARK:
+    if verdict is AbortVerdict.STOP:
         return replace(saga, failure=saga.failure or failure, **abort_changes(failure.time))
     if verdict is AbortVerdict.RECORD:
         # The times stay, because retention must delete an original before its rerun.

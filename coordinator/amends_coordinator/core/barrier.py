@@ -103,12 +103,12 @@ def is_beyond_barrier(step: StepPlan, action: Intent, answer: AttemptResult) -> 
     return answer.status_code == "UNIMPLEMENTED" and guards.may_have_declined(step)
 
 
-def mark_barrier_missing(step: StepPlan, intent: Intent) -> Intent:
+def with_barrier_missing(step: StepPlan, intent: Intent) -> Intent:
     """Record that the attempt in flight may reach an instance without the barrier that its method declared."""
     if step.kind is StepKind.READ_ONLY or not step.call(intent.direction).barrier_annotated:
         return intent
-    marked = replace(intent.attempts[-1], barrier_missing=True)
-    return replace(intent, attempts=(*intent.attempts[:-1], marked))
+    flagged = replace(intent.attempts[-1], barrier_missing=True)
+    return replace(intent, attempts=(*intent.attempts[:-1], flagged))
 
 
 def attempts_at(step: StepPlan, action: Intent, instances: tuple[str, ...]) -> tuple[Attempt, ...]:

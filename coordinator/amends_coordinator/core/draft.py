@@ -224,7 +224,7 @@ class Draft(SagaView):
         if answer.reason:
             last = replace(last, reason=answer.reason)
         if before or last.barrier_missing:
-            last = self._settle_barrier_mark(intent.step, last, before, answer.outcome)
+            last = self._settle_barrier_flag(intent.step, last, before, answer.outcome)
         attempts = (
             *before,
             replace(last, end_time=self.at.now, status_code=answer.status_code, outcome=answer.outcome),
@@ -238,13 +238,13 @@ class Draft(SagaView):
             intent, attempts=attempts, last_error=answer.message, last_code=answer.status_code, error_metadata=metadata
         )
 
-    def _settle_barrier_mark(self, step: StepName, last: Attempt, before: list[Attempt], outcome: Outcome) -> Attempt:
+    def _settle_barrier_flag(self, step: StepName, last: Attempt, before: list[Attempt], outcome: Outcome) -> Attempt:
         if last.barrier_missing and outcome is Outcome.UNKNOWN:
             self.assume(Assumption.BARRIER_COVERED_CALL, step)
             self.require_format(RECOVERY_FORMAT)
         elif last.barrier_missing and outcome is Outcome.SUCCEEDED:
-            self.require_format(RECOVERY_FORMAT)  # the mark stays, because the barrier may have no row for this success
-        else:  # the latest attempt inherits the mark, because older ones are dropped
+            self.require_format(RECOVERY_FORMAT)  # the flag stays, because the barrier may have no row for this success
+        else:  # the latest attempt inherits the flag, because older ones are dropped
             return replace(last, barrier_missing=bool(before) and before[-1].barrier_missing)
         return last
 
@@ -340,7 +340,7 @@ class Draft(SagaView):
     def instruct(self, instruction: Instruction) -> None:
         self._instructions.append(instruction)
 
-    def mark_progress(self) -> None:
+    def record_progress(self) -> None:
         """Advance `progress_time` even if no state changes."""
         self._progressed = True
 

@@ -56,7 +56,7 @@ def record_report(draft: Draft, call: Intent, report: Progress) -> Intent:
     if after == before:
         return call
 
-    draft.mark_progress()
+    draft.record_progress()
     has_news = has_advanced or after.text != before.text
     if has_news and call.attempts[-1].end_time is None:
         # The step is working again. Otherwise it would count as failing for as long as this attempt runs.

@@ -88,7 +88,7 @@ class SignalNote(NamedTuple):
     """What a signal or a reply has said, on one line."""
 
     text: str
-    mark: str = ""
+    badge: str = ""
     """Either "REFUSED" for a reply, "UNANSWERED" for a question, or empty."""
 
 

@@ -25,7 +25,7 @@ from amends._definition.payloads.json_checks import (
 from amends._operator.errors import CommandError
 from amends._shared.formats import cut
 from amends._shared.inputs import BOM
-from amends._shared.payloads.rules import holds_marked, value_field
+from amends._shared.payloads.rules import holds_sensitive, value_field
 
 M = TypeVar("M", bound=Message)
 
@@ -97,14 +97,14 @@ def _sensitive_path(kind: Descriptor | None, path: str, problem: str) -> str | N
         if field is None:
             break
         if field.GetOptions().debug_redact:
-            return ".".join(names[:depth])  # The rest may have the keys of a marked dict.
+            return ".".join(names[:depth])  # The rest may have the keys of a sensitive dict.
         kind = value_field(field).message_type
 
     if kind is None:
         return None
     # The path does not say which type an `Any` holds.
     quotes_any = kind.full_name == ANY and ", got " in problem
-    return path if quotes_any or any(map(holds_marked, kind.fields)) else None
+    return path if quotes_any or any(map(holds_sensitive, kind.fields)) else None
 
 
 def _declared_names(kind: Descriptor | None, keys: Sequence[str]) -> Iterator[str]:

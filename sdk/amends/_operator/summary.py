@@ -146,8 +146,8 @@ def summarize(saga: Saga, expand: Sequence[str] = (), details: Details | None = 
     fold: Callable[..., Sequence[Row]]
     if saga.function:
         rows = history(saga, expanded)
-        marked = (step for step, note in signals.items() if note.mark)
-        fold = partial(_folded_loops, rows, expanded.union(marked))
+        with_badge = (step for step, note in signals.items() if note.badge)
+        fold = partial(_folded_loops, rows, expanded.union(with_badge))
     else:
         rows = list(saga.intents)
         fold = partial(_folded, saga, expanded)

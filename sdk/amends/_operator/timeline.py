@@ -70,7 +70,7 @@ class Kind(Enum):
     DEAD_LETTER = auto()
 
 
-class Mark(Enum):
+class Flag(Enum):
     """Flags a span that is not a successful call."""
 
     REJECTED = auto()
@@ -87,12 +87,12 @@ KINDS = {
     DIRECTION_COMPENSATION: Kind.COMPENSATION,
     DIRECTION_LOOKUP: Kind.LOOKUP,
 }
-MARKS = {
-    OUTCOME_REJECTED: Mark.REJECTED,
-    OUTCOME_REJECTED_SEALED: Mark.REJECTED,
-    OUTCOME_UNKNOWN: Mark.UNKNOWN,
-    OUTCOME_NOT_SENT: Mark.NOT_SENT,
-    OUTCOME_WIRING_FAULT: Mark.WIRING_FAULT,
+FLAGS = {
+    OUTCOME_REJECTED: Flag.REJECTED,
+    OUTCOME_REJECTED_SEALED: Flag.REJECTED,
+    OUTCOME_UNKNOWN: Flag.UNKNOWN,
+    OUTCOME_NOT_SENT: Flag.NOT_SENT,
+    OUTCOME_WIRING_FAULT: Flag.WIRING_FAULT,
 }
 
 
@@ -101,7 +101,7 @@ class Span:
     kind: Kind
     begin: int
     end: int
-    mark: Mark | None = None
+    flag: Flag | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +119,7 @@ class Lane:
     """The outcome, or what the lane is waiting for."""
     cause: str = ""
     """The reason of a failed attempt, or the error of a dead letter."""
-    mark: Mark | None = None
+    flag: Flag | None = None
     fold: Fold | None = None
     hides_attempts: bool = False
     """Whether the ledger has attempts that share this lane."""
@@ -189,16 +189,16 @@ def _fold_lane(fold: Fold, end: int) -> Lane:
     calls = [_call(intent, attempt, end) for intent in fold.intents for attempt in intent.attempts]
     begin = min((call.begin for call in calls), default=0)
     finish = max((call.end for call in calls), default=0)
-    mark = calls[-1].mark if calls else None
+    flag = calls[-1].flag if calls else None
 
     return Lane(
         step=fold.name,
         kind=_kind(first),
         number=f"x{len(fold.intents)}",
-        spans=(Span(_kind(first), begin, finish, mark),) if calls else (),
+        spans=(Span(_kind(first), begin, finish, flag),) if calls else (),
         duration_us=finish - begin if calls else None,
         note="wait for a slot" if first.waits_for else state_note(first),
-        mark=mark,
+        flag=flag,
         fold=fold,
     )
 
@@ -248,7 +248,7 @@ def _attempt_lane(intent: Intent, before: Attempt | None, attempt: Attempt, end:
         duration_us=call.end - call.begin,
         note=attempt_label(intent, attempt) or _running_note(intent),
         cause=_cause(attempt) if attempt_has_failed(attempt) else "",
-        mark=call.mark,
+        flag=call.flag,
     )
 
 
@@ -264,13 +264,13 @@ def _cause(attempt: Attempt) -> str:
 def _call(intent: Intent, attempt: Attempt, end: int) -> Span:
     begin = micros(attempt.start_time)
     if is_cancelled(intent, attempt):
-        return Span(_kind(intent), begin, max(begin, micros(intent.update_time)), Mark.UNKNOWN)
+        return Span(_kind(intent), begin, max(begin, micros(intent.update_time)), Flag.UNKNOWN)
     if not attempt.HasField("end_time"):
-        return Span(_kind(intent), begin, max(begin, end), Mark.RUNNING)
-    mark = None
+        return Span(_kind(intent), begin, max(begin, end), Flag.RUNNING)
+    flag = None
     if attempt_has_failed(attempt):
-        mark = Mark.FAILED if run_error(attempt) else MARKS.get(attempt.outcome)
-    return Span(_kind(intent), begin, max(begin, micros(attempt.end_time)), mark)
+        flag = Flag.FAILED if run_error(attempt) else FLAGS.get(attempt.outcome)
+    return Span(_kind(intent), begin, max(begin, micros(attempt.end_time)), flag)
 
 
 def _collapsed_lane(
@@ -301,7 +301,7 @@ def _wait_lane(intent: Intent, before: Attempt | None, end: int) -> Lane:
     since = _waiting_since(intent, before)
     span = None
     if since is not None and intent.state in (Intent.STATE_PENDING, Intent.STATE_WAITING):
-        span = Span(Kind.WAIT, since, max(since, end), Mark.RUNNING)
+        span = Span(Kind.WAIT, since, max(since, end), Flag.RUNNING)
     elif since is not None and _has_waited(intent):
         span = Span(Kind.WAIT, since, max(since, micros(intent.update_time)))
 
@@ -350,11 +350,11 @@ def _dead_letter_lane(letter: DeadLetter, end: int) -> Lane:
         step=letter.step,
         kind=KINDS.get(letter.direction, Kind.DEAD_LETTER),
         number="!",
-        spans=(Span(Kind.DEAD_LETTER, begin, finish, Mark.DEAD_LETTER),),
+        spans=(Span(Kind.DEAD_LETTER, begin, finish, Flag.DEAD_LETTER),),
         duration_us=finish - begin,
         note=f"{'closed' if closed else 'open'} {letter_cause(letter)}",
         cause=letter.last_error,
-        mark=None if closed else Mark.DEAD_LETTER,
+        flag=None if closed else Flag.DEAD_LETTER,
     )
 
 

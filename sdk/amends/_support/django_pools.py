@@ -63,7 +63,7 @@ def own_connections() -> list[Connection]:
     return [connections[alias] for alias in aliases]
 
 
-def mark_idle(connection: Connection) -> None:
+def clear_close_time(connection: Connection) -> None:
     """Clear `close_at`. Django sets it just before it asks the pool, so it then tells since when a thread waits."""
     if connection.connection is None:
         connection.close_at = None
@@ -96,7 +96,7 @@ def connect_in_time(connection: Connection, limit_s: float) -> bool:
     finished, _ = futures.wait([connecting], limit_s)
     if not finished:
         del connections[connection.alias]  # The other thread still uses it, so this one gets a new one.
-        mark_idle(connection)
+        clear_close_time(connection)
         connecting.add_done_callback(lambda _: connection.close())
         return False
 
@@ -160,7 +160,7 @@ class _Held:
             self.is_pinned = cursor.fetchone()[0]
         if not self.is_pinned:
             self.connection.close()
-            mark_idle(self.connection)
+            clear_close_time(self.connection)
 
     def is_needed(self, doing: str) -> bool:
         """Return whether to release the connection. Raises `UnsupportedRuntimeError` in a deadlock."""
@@ -247,7 +247,7 @@ def _is_handler_starved(alias: str) -> bool:
     for handler_connections in _handlers.copy().values():
         for connection in handler_connections():
             if connection.alias == alias and connection.connection is None:
-                asked_s = connection.close_at  # See `mark_idle`.
+                asked_s = connection.close_at  # See `clear_close_time`.
                 if asked_s is not None and asked_s < time.monotonic() - STARVED_S:
                     return True
     return False

@@ -46,7 +46,7 @@ TASK_RESULT = "result"
 """The argument of `FINISH_TASK` for an output that is not an object."""
 CALL_ID_PREFIX = "adk-"
 """Starts the id of a call if no model has chosen that id."""
-ID_MARK = "@"
+ID_SEPARATOR = "@"
 """Separates a name from a call's id in a branch, and from a run's id in a node path."""
 SUB_AGENT_ERROR = "Error running sub-agent: "
 """Starts the tool result that stands for a sub-agent's exception."""
@@ -124,17 +124,17 @@ def target_id(question: types.FunctionCall) -> str | None:
 
 def is_under_call(branch: str | None, call_id: str | None) -> bool:
     """Return whether a node that this tool call started, such as a single-turn sub-agent, has the branch."""
-    return f"{ID_MARK}{call_id}." in f"{branch}."
+    return f"{ID_SEPARATOR}{call_id}." in f"{branch}."
 
 
 def is_call_branch(branch: str | None) -> bool:
     last_segment = (branch or "").rpartition(".")[2]
-    return ID_MARK in last_segment
+    return ID_SEPARATOR in last_segment
 
 
 def node_name(path: str) -> str:
     last_segment = path.rpartition("/")[2]
-    return last_segment.partition(ID_MARK)[0]
+    return last_segment.partition(ID_SEPARATOR)[0]
 
 
 class NodeAgent(BaseAgent):

@@ -573,7 +573,7 @@ class SagaSequence(NodeAgent):
         then = [_defer(saga, fresh, call, number) for number, call in enumerate(calls, 1)]
         last = _defer(saga, fresh, cast("Call[Any, Any]", pivot), 0) if self.pivot else None
         if run.restarts.assumptions:
-            run.steps.mark_unproven()
+            run.steps.set_unproven()
         await saga.commit(pivot=last, then=then)
 
     async def _run_phase(self, run: Run, place: Place) -> AsyncGenerator[Event]:

@@ -102,10 +102,10 @@ def _in_transaction(alias: str) -> bool:
 
 
 def _warn_if_only_a_test_is_atomic(alias: str) -> None:
-    """Django marks the blocks of a `TestCase`, for its own check of `atomic(durable=True)`."""
+    """Django flags the blocks of a `TestCase`, for its own check of `atomic(durable=True)`."""
     connection = connections[alias]
-    marks = [getattr(block, "_from_testcase", False) for block in connection.atomic_blocks]
-    if marks and all(marks) and connection.settings_dict["AUTOCOMMIT"]:
+    from_testcase = [getattr(block, "_from_testcase", False) for block in connection.atomic_blocks]
+    if from_testcase and all(from_testcase) and connection.settings_dict["AUTOCOMMIT"]:
         emit(TEST_ONLY_TRANSACTION(alias), log=_warn_at_caller, repeat=True)
 
 

@@ -77,7 +77,7 @@ def _close_if_expired(connection: Any) -> None:
     if not hasattr(connection.pool, "drain"):  # Before version 3.3, psycopg's pool drops only a closed connection.
         connection.connection.close()
     connection.close()
-    django_pools.mark_idle(connection)
+    django_pools.clear_close_time(connection)
 
 
 class Transaction:

@@ -193,7 +193,7 @@ async def test_cli_shows_a_sleep(rehearsal):
     await handle.wait()
     lane = timeline(await handle.get(), 0).lanes[1]
     assert lane.note == "slept"
-    assert lane.mark is None
+    assert lane.flag is None
     assert lane.duration_us >= 60e6
 
 

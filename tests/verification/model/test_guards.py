@@ -320,7 +320,7 @@ UNBUILT = Scenario(shape="(C|C)", lookup=False, bindings=True, crashes=False, ab
 OUTAGE = replace(CALM, lookup=False, outages=True, aborts=False)
 RESTORED = replace(OUTAGE, outages=False, restores=True)
 PLANTED = (
-    (barrier, "mark_barrier_missing", lambda _, intent: intent, Scenario(shape="P", rolls=True), "S6"),
+    (barrier, "with_barrier_missing", lambda _, intent: intent, Scenario(shape="P", rolls=True), "S6"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, guarantee=NONE), "S2"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, at_most_once=True), "S2"),
     (barrier, "barrier_terms", _always_replayed, replace(REPLAYED, window=True), "S2"),

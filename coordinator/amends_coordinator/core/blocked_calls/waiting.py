@@ -7,7 +7,7 @@ call, it gets no attempt and no wake-up.
 The core announces every call that is ready. If the engine has no slot for one, the attempt is taken back before the
 decision is written. An attempt that its participant turns away is taken back too, because it did not run.
 
-Two marks on the saga stay when an attempt is taken back, as they do when a participant is unreachable: the point of no
+Two flags on the saga stay when an attempt is taken back, as they do when a participant is unreachable: the point of no
 return, and `unproven` for a retry that could duplicate an earlier unknown attempt.
 """
 
@@ -26,7 +26,7 @@ EARLY_ATTEMPTS = 5
 def take_back(draft: Draft, call: Intent, place: Instant) -> Intent:
     """Remove the attempt in flight, which did not run. The call is due again from `place` on."""
     if call.attempt == 1:
-        draft.mark_progress()  # lists tell it from a waiting retry by `Saga.written_since_progress`
+        draft.record_progress()  # lists tell it from a waiting retry by `Saga.written_since_progress`
     return draft.put(
         call,
         attempt=call.attempt - 1,

@@ -126,7 +126,7 @@ def decide_command(saga: Saga, command: Command) -> Decision:  # noqa: C901 - on
             _replace_earlier_letters(draft)
 
     _resume_driver(draft)
-    draft.mark_progress()
+    draft.record_progress()
     return replace(draft.finished(command.at.now), instructions=())
 
 

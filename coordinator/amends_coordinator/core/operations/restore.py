@@ -61,14 +61,14 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
 
     draft.change(deadline_time=Instant(saga.deadline_time + lost_us))
     draft.saga = with_doubt(draft.saga)
-    # An older node does not know the marks that a restore leaves on the session and the intents.
+    # An older node does not know the flags that a restore leaves on the session and the intents.
     draft.require_format(RECOVERY_FORMAT)
     if saga.client is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
         draft.change(client=replace(saga.client, restored=True))
     restart_idle_timeout(draft)
 
     for stored in saga.intents:
-        intent = _mark_lost_outcome(draft, stored)
+        intent = _flag_lost_outcome(draft, stored)
         if intent.next_attempt_time is not None:
             # An operator's command may have set this time during the pause.
             waited_us = min(lost_us, max(0, at.now - stored.updated_time))
@@ -85,7 +85,7 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
     return draft.finished(None if saga.due_time is None else at.now)
 
 
-def _mark_lost_outcome(draft: Draft, intent: Intent) -> Intent:
+def _flag_lost_outcome(draft: Draft, intent: Intent) -> Intent:
     is_unknown = intent.direction is ACTION and not intent.by_client and (intent.in_flight or intent.unsettled)
     is_undoable = may_be_undone(draft.saga) or draft.plan.by_name[intent.step].handles_failure
     if intent.outcome_number or not (is_unknown and intent.attempts and is_undoable):

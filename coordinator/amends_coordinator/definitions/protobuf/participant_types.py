@@ -121,7 +121,7 @@ def owners_first(sources: Sequence[TypeSource]) -> list[TypeSource]:
 
 
 def without_copies(ordered: Sequence[TypeSource]) -> list[TypeSource]:
-    """Remove each declaration that an earlier and nearer source has, so that a copy cannot add fields or marks."""
+    """Remove each declaration that an earlier and nearer source has, so that a copy cannot add or mask fields."""
     result: list[TypeSource] = []
     for index, source in enumerate(ordered):
         files = deepcopy(source.files)

@@ -243,9 +243,9 @@ def _new_members(
 
 def _merge_fields(kept: DescriptorProto, other: DescriptorProto) -> None:
     # A field is sensitive if either source marks it.
-    marked = {field.number for field in other.field if field.options.debug_redact}
+    sensitive = {field.number for field in other.field if field.options.debug_redact}
     for field in kept.field:
-        if field.number in marked:
+        if field.number in sensitive:
             field.options.debug_redact = True
 
     # A new `required` field would make the messages of the kept version invalid.

@@ -335,7 +335,7 @@ class _Resolution:
         if not self._violations:
             check_child_types(definition, self._schema, self._violations)
             check_branches(definition, self._schema, self._violations)
-            _mark_policy(definition)
+            _add_format_to_policy(definition)
 
         # Waits are validated as read-only. Their own kind makes an older node refuse the definition.
         for step in filter(is_wait_kind, definition.steps):
@@ -403,7 +403,7 @@ class _Resolution:
             self._fill_budget(step.lookup, step, LONG_BUDGET, f"{path}.lookup.retry")
 
     def _fill_budget(self, call: pb.Call, step: pb.Step, budget: Budget, path: str) -> None:
-        """Note a chosen total that would pass for a default, but only if that matters: its mark changes the version."""
+        """Note a chosen total that would pass for a default, but only if that matters: the note changes the version."""
         is_chosen = call.retry.HasField("total_timeout")
         fill_retry(call.retry, budget, path, self._violations)
         if self._violations or not (is_chosen and has_default_total(call, step) and may_end_early(call)):
@@ -531,7 +531,7 @@ class _Resolution:
             return None
 
 
-def _mark_policy(definition: pb.SagaDefinition) -> None:
+def _add_format_to_policy(definition: pb.SagaDefinition) -> None:
     """Give a definition that an older node would run incompletely a policy that such a node cannot read."""
     policy = f"COMPENSATION_FAILURE_POLICY_{failure_policy_of(definition)}"
     if needs_format_9(definition):
@@ -546,7 +546,7 @@ def _mark_policy(definition: pb.SagaDefinition) -> None:
 
 
 def failure_policy_of(definition: pb.SagaDefinition) -> str:
-    """Return "CONTINUE" or "HALT", without the mark of `_mark_policy`."""
+    """Return "CONTINUE" or "HALT", without the suffix from `_add_format_to_policy`."""
     name = pb.CompensationFailurePolicy.Name(definition.compensation_failure_policy)
     return name.removeprefix("COMPENSATION_FAILURE_POLICY_").partition("_")[0]
 

@@ -76,12 +76,12 @@ class Sweeper:
         self._must_release = True
         self._wake.set()
 
-    def mark_backlog(self) -> None:
+    def record_backlog(self) -> None:
         """Record that a new saga waits in the ledger for memory."""
         self._queued_count += 1
         self.backlogged = True
 
-    def mark_large_backlog(self) -> None:
+    def record_large_backlog(self) -> None:
         """Record that a new large saga waits in the ledger for memory."""
         self._queued_large_count += 1
         self._context.memory.large_backlogged = True
@@ -255,9 +255,9 @@ class Sweeper:
             await self._adopt(stored)
 
         if claimed.skipped_large or claimed.skipped_oversized:
-            self.mark_large_backlog()
+            self.record_large_backlog()
         elif claimed.has_more:
-            self.mark_backlog()
+            self.record_backlog()
             self.on_slots_freed()
         return claimed
 

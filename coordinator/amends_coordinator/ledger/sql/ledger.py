@@ -229,7 +229,7 @@ class SqlLedger:
 
         settings = self._settings
         if settings is not None:
-            settings = replace(settings, database=dialect.marks(connection))
+            settings = replace(settings, database=dialect.fingerprints(connection))
             # This precedes `membership.register`, because only a ledger without node rows takes a name.
             ledger_name.store_if_new(connection, self._name_if_new)
             rival, self.former_name = ledger_name.check(connection, dialect, settings)

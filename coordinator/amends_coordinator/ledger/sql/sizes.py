@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CHUNK = 200
 
-IS_MARKED_LARGE = exists().where(schema.large_saga.c.saga_id == schema.saga.c.id)
+IS_LISTED_AS_LARGE = exists().where(schema.large_saga.c.saga_id == schema.saga.c.id)
 
 
 def offer_all(
@@ -55,10 +55,10 @@ def one_batch(connection: Connection, ids: Sequence[SagaId]) -> list[SagaId]:
     return list(selector.picked)
 
 
-def mark_large(connection: Connection, ids: Sequence[SagaId]) -> None:
+def list_as_large(connection: Connection, ids: Sequence[SagaId]) -> None:
     """Let later claims skip these sagas without measuring them. The caller has locked their rows."""
-    unmarked = select(schema.saga.c.id).where(schema.saga.c.id.in_(ids), ~IS_MARKED_LARGE)
-    connection.execute(insert(schema.large_saga).from_select(["saga_id"], unmarked))
+    unlisted = select(schema.saga.c.id).where(schema.saga.c.id.in_(ids), ~IS_LISTED_AS_LARGE)
+    connection.execute(insert(schema.large_saga).from_select(["saga_id"], unlisted))
 
 
 def _measure(connection: Connection, ids: Sequence[SagaId], *, exact: bool) -> dict[str, int]:

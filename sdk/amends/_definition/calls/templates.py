@@ -37,7 +37,7 @@ from amends._shared.payloads.rules import (
     empty_scalar,
     field_rule,
     format_of,
-    holds_marked,
+    holds_sensitive,
     is_repeated,
     is_timestamp_default,
 )
@@ -391,7 +391,7 @@ class _References:
             key = codec.key.checked(given_key) if codec and codec.key else given_key
             key_type = type(empty_scalar(entry_fields["key"]))
             if not isinstance(key, key_type):
-                key_text = "this key" if holds_marked(field) else f"the key {key!r}"
+                key_text = "this key" if holds_sensitive(field) else f"the key {key!r}"
                 raise self._mismatch(field.name, shape, f"which cannot have {key_text}")
             literal = self._single(f"{field.name}[{json.dumps(key)}]", entry_fields["value"], item, codec)
             if source_of(item) is None or (codec and _takes_none(codec)):
@@ -507,7 +507,7 @@ def _literal(message_type: type[Message], field: FieldDescriptor, value: object,
     except (TypeError, ValueError, AttributeError) as error:
         wanted = shape_of_field(field).text
         problem = f"{where}: {field.name} is of type {wanted}, not this {type(value).__name__}"
-        if holds_marked(field):  # protobuf quotes the value, and a client-driven saga stores this text
+        if holds_sensitive(field):  # protobuf quotes the value, and a client-driven saga stores this text
             raise DefinitionError(problem) from None
         raise DefinitionError(f"{problem}: {error}") from error
 

@@ -49,7 +49,7 @@ def is_constraint(part: Any) -> bool:
     return is_any_of(part, *_CONSTRAINTS) and not is_any_of(part, "annotated_types.Unit")
 
 
-def is_mark(part: Any) -> bool:
+def hides_from_repr(part: Any) -> bool:
     """Return whether a part of an annotation is `Field(repr=False)`."""
     return is_any_of(part, _FIELD) and not part.repr
 
@@ -59,7 +59,7 @@ def warn_of_annotation(place: str, hint: object, *, is_validated: bool = False, 
     parts = list(_parts(hint, ()))
     if not is_validated and any(map(is_constraint, parts)):
         emit(UNCHECKED_CONSTRAINT(place))
-    if not is_masked and any(map(is_mark, parts)):
+    if not is_masked and any(map(hides_from_repr, parts)):
         emit(UNMASKED_FIELD(place))
 
 

@@ -21,7 +21,7 @@ from amends._shared.payloads.rules import (
     Absence,
     absence,
     field_rule,
-    holds_marked,
+    holds_sensitive,
     is_repeated,
     payload_form,
     value_field,
@@ -53,7 +53,7 @@ def public_json(value: object, what: str) -> str:
 
 @lru_cache(maxsize=256)
 def _has_secret(message: Descriptor) -> bool:
-    return any(map(holds_marked, message.fields))
+    return any(map(holds_sensitive, message.fields))
 
 
 def natural_json(value: Json, message: Json) -> Json:

@@ -124,8 +124,8 @@ def is_repeated(field: FieldDescriptor) -> bool:
     return bool(repeated)
 
 
-def holds_marked(field: FieldDescriptor) -> bool:
-    """Return whether a field is marked `debug_redact`, or holds a marked field at any depth."""
+def holds_sensitive(field: FieldDescriptor) -> bool:
+    """Return whether a field is marked `debug_redact`, or holds a sensitive field at any depth."""
     pending = [field]
     seen = set[str]()
     while pending:

@@ -92,13 +92,13 @@ class EffectWork(BarrierWork):
 
         if step.direction is not Direction.ACTION:
             self._action = EffectState.STARTED
-        elif self._started_before and not store.mark_resumed(step.ledger, step.key):
+        elif self._started_before and not store.record_resumed(step.ledger, step.key):
             raise self._changed(step.key)
 
         if step.direction is Direction.COMPENSATION and step.action_target is ActionTarget.SAME:
             # A resumed compensation found its own row, not the action's.
             row = store.read(step.ledger, self.call.action_key) if self._started_before else matched.row
-            self._mark_undone(store, row)
+            self._record_undone(store, row)
         return None, True  # the commit also returns the connection to the pool
 
     def finish(self, store: Store, response: bytes, abort_reason: bytes | None) -> Verdict:
@@ -132,7 +132,7 @@ class EffectWork(BarrierWork):
         """The key of the row that receives the result. A lookup writes to its action's row."""
         return self.call.action_key if self.call.step.direction is Direction.LOOKUP else self.call.step.key
 
-    def _mark_undone(self, store: Store, action: Row | None) -> None:
+    def _record_undone(self, store: Store, action: Row | None) -> None:
         if action is None:
             raise UndecidedError(f"the row of {self.call.action_key} is gone, so the work to undo is unknown")
         if action.response is not None:

@@ -213,7 +213,7 @@ class Store(ABC):
         if self.on_postgresql and self._execute(sql, of_ledger=ledger, of_key=key).written != 1:
             raise UndecidedError(f"the row of key {key} has just been deleted; retry later")
 
-    def mark_resumed(self, ledger: str, key: str) -> bool:
+    def record_resumed(self, ledger: str, key: str) -> bool:
         """Record that a `started` effect runs again, for an earlier attempt that may still be running to see."""
         return self.transition(ledger, key, was=RowState.STARTED, values={"message": RESUMED})
 

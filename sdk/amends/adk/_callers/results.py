@@ -17,7 +17,7 @@ from google.adk.agents.context import Context
 from google.adk.workflow import Workflow
 
 from amends.adk._caller_state.snapshot import CALLERS, current_caller, shown_results
-from amends.adk._internals import ID_MARK
+from amends.adk._internals import ID_SEPARATOR
 from amends.adk._records.history import is_sequence, is_within
 from amends.adk._run import CURRENT
 from amends.adk._stale_input import output_keys
@@ -93,7 +93,7 @@ def _has_saga(events: list[Event]) -> bool:
 
 def _events_at(caller: Context, name: str, run_id: object) -> list[Event]:
     """Return this invocation's events at and below one run of a node that the caller has started."""
-    path = f"{caller.node_path}/{name}{ID_MARK}{run_id}"
+    path = f"{caller.node_path}/{name}{ID_SEPARATOR}{run_id}"
     events = (event for event in caller.session.events if event.invocation_id == caller.invocation_id)
     return [event for event in events if is_within(event.node_info.path, path, "/")]
 

@@ -22,7 +22,7 @@ from amends.adk._caller_state.snapshot import Given, node_of, nodes_above
 from amends.adk._callers.agent_groups import Groups
 from amends.adk._callers.next_item import NextItem
 from amends.adk._callers.restarted_nodes import failed_attempts
-from amends.adk._internals import ID_MARK, is_custom, node_name
+from amends.adk._internals import ID_SEPARATOR, is_custom, node_name
 from amends.adk._records.history import (
     USER,
     History,
@@ -78,7 +78,7 @@ def on_call_branch(ctx: InvocationContext, name: str) -> InvocationContext:
     key = f"amends:{name}:{event_id}:{call_id}"
     entries = ctx.agent_states.setdefault(key, {})
     entries["count"] = entries.get("count", 0) + 1
-    segment = f"{name}_{digest(key, entries['count'])[:8]}{ID_MARK}{call_id}"
+    segment = f"{name}_{digest(key, entries['count'])[:8]}{ID_SEPARATOR}{call_id}"
     return ctx.model_copy(update={"branch": ".".join(filter(None, [tool.branch, segment]))})
 
 
@@ -128,7 +128,7 @@ class Place:
         self._given = given
         self.doubt = ""
         self.refusal = ""
-        nodes = [segment.partition(ID_MARK)[0] for segment in ctx.node_path.split("/")] if ctx.node_path else []
+        nodes = [segment.partition(ID_SEPARATOR)[0] for segment in ctx.node_path.split("/")] if ctx.node_path else []
         outermost = nodes[0] if nodes else None
         innermost = nodes[-1] if nodes else None
         self._node = next((agent for agent in (sequence, *ancestors(sequence)) if agent.name == innermost), None)
@@ -137,7 +137,7 @@ class Place:
         self._position = set[str]()
         """The state keys that `_choose` has taken for the position of a loop above the sequence."""
         tool = tool_above(node_of(ctx))
-        self.is_called = tool is not None and (ctx.branch or "").endswith(f"{ID_MARK}{tool.function_call_id}")
+        self.is_called = tool is not None and (ctx.branch or "").endswith(f"{ID_SEPARATOR}{tool.function_call_id}")
         self._is_in_tool = any(node.function_call_id for node in nodes_above(ctx))
         # Behind a transfer, ADK resumes a node under another path, so only a workflow's paths identify a run.
         self._path = ""
@@ -210,7 +210,7 @@ class Place:
     @property
     def is_lost_in_a_crash(self) -> bool:
         """Whether it runs inside a workflow's agent node. After a crash, ADK takes such a node for finished."""
-        root = (self._ctx.node_path or "").partition(ID_MARK)[0]
+        root = (self._ctx.node_path or "").partition(ID_SEPARATOR)[0]
         is_in_workflow = root not in ("", self._sequence.root_agent.name)
         return self._ctx.is_resumable and is_in_workflow and not self.is_node
 

@@ -16,7 +16,7 @@ from amends._definition.payloads import codec_of, from_message, message_class, t
 from amends._definition.payloads.pydantic_classes import reads_others, without_input
 from amends._definition.protos.descriptors import descriptor_of
 from amends._inference.validator_errors import HIDDEN, without_values
-from amends._shared.payloads.rules import holds_marked
+from amends._shared.payloads.rules import holds_sensitive
 from amends.adk._payloads.protobuf import Json, message_schema
 from amends.adk._payloads.values import (
     as_shown,
@@ -79,10 +79,10 @@ class Arguments:
             raise InvalidInputError(self._describe(error)) from None
 
     def _sensitive_fields(self) -> set[str]:
-        """Return every name that JSON may use for a field that holds a marked value, or whose validator reads one."""
+        """Return every name that JSON may use for a field that holds a secret, or whose validator reads one."""
         fields = descriptor_of(self.message).fields
         codec = codec_of(self._request)
-        names = {field.name for field in fields if holds_marked(field)}
+        names = {field.name for field in fields if holds_sensitive(field)}
         declared = codec.kind.fields if codec and names else ()
         names |= {field.name for field in declared if any(map(reads_others, field.functions))}
         aliases = (alias for field in declared if field.name in names for alias in field.aliases)

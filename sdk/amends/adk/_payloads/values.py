@@ -4,7 +4,7 @@ The two directions are inverses. Bytes are Base64. An integer beyond 2^53 is tex
 doubles. Computed fields are not used, because they may reveal secrets. A class's own serializer is used only where its
 output does not read back as the value, because it may be a mask.
 
-The marks of a `Field` inside `Annotated` make a field sensitive too, and `exclude_if` hides the values that it
+The options of a `Field` inside `Annotated` make a field sensitive too, and `exclude_if` hides the values that it
 excludes.
 """
 
@@ -100,23 +100,25 @@ def _fields(codec: Codec) -> tuple[PayloadField, ...]:
         if decorators.model_serializers:
             serialized.add("*")  # Pydantic's name for every field
     for field in codec.kind.fields:
-        marks = marks_of(cls, field.name, field.hint)
-        infos = [mark for mark in marks if isinstance(mark, FieldInfo)]
-        is_marked = field.redacted or any(info.exclude or not info.repr for info in infos)
+        metadata = marks_of(cls, field.name, field.hint)
+        infos = [annotation for annotation in metadata if isinstance(annotation, FieldInfo)]
+        is_sensitive = field.redacted or any(info.exclude or not info.repr for info in infos)
         exclusion_tests = (getattr(info, "exclude_if", None) for info in infos)
-        has_serializer_mark = any(isinstance(mark, PlainSerializer | WrapSerializer) for mark in marks)
+        has_serializer_annotation = any(
+            isinstance(annotation, PlainSerializer | WrapSerializer) for annotation in metadata
+        )
         has_serializer_method = field.name in serialized or "*" in serialized
         fields.append(
             PayloadField(
                 field.name,
                 field.alias or field.name,
                 field.hint,
-                is_hidden=is_marked or any(map(_is_secret, _leaves(field.hint))),
+                is_hidden=is_sensitive or any(map(_is_secret, _leaves(field.hint))),
                 is_required=not field.has_default,
                 is_generated=field.varies or field.factory not in (None, dict, *_COLLECTIONS),
                 default=field.default,
                 exclude_if=tuple(filter(None, exclusion_tests)),
-                has_serializer=has_serializer_method or has_serializer_mark,
+                has_serializer=has_serializer_method or has_serializer_annotation,
             )
         )
     return tuple(fields)
@@ -134,15 +136,15 @@ def marks_of(cls: type, name: str, hint: Any) -> list[object]:
 def _metadata(hint: Any, aliases: tuple[object, ...] = ()) -> list[object]:
     """Return the `Annotated` metadata at any depth. `aliases` are the hints around this one, and end a recursion."""
     if get_origin(hint) is Annotated:
-        annotated, *marks = get_args(hint)
-        return [*marks, *_metadata(annotated, aliases)]
+        annotated, *metadata = get_args(hint)
+        return [*metadata, *_metadata(annotated, aliases)]
     inner = _aliased(hint)
     if hint in aliases:
         return []
     parts = list(get_args(hint))
     if inner:
         parts.append(inner)
-    return [mark for part in parts for mark in _metadata(part, (*aliases, hint))]
+    return [annotation for part in parts for annotation in _metadata(part, (*aliases, hint))]
 
 
 def _aliased(hint: Any) -> Any:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
 
-from amends.adk._internals import ID_MARK, is_loop, target_id
+from amends.adk._internals import ID_SEPARATOR, is_loop, target_id
 from amends.adk._records.keys import CLOSED, CONTINUES, REPEATED, RESTORED, TEMPORARY
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ def tool_calls(events: Sequence[Event]) -> list[ToolCall]:
     last_in_scope = {event.isolation_scope: event for event in events if event.isolation_scope and event.content}
     for tool_call in calls:
         segments = (tool_call.event.branch or "").split(".")
-        caller_ids = (segment.rpartition(ID_MARK)[2] for segment in segments if ID_MARK in segment)
+        caller_ids = (segment.rpartition(ID_SEPARATOR)[2] for segment in segments if ID_SEPARATOR in segment)
         tool_call.caller = next((by_id[call_id][-1] for call_id in caller_ids if call_id in by_id), None)
         last = last_in_scope.get(tool_call.call.id or "")
         if last and not tool_call.responded:

@@ -326,7 +326,7 @@ class Steps:
         """Return the steps of earlier runs that may have an effect, and that this run has not kept or requested."""
         return [name for name in self._known_steps.unaccepted(recorded) if name not in self._rejected]
 
-    def mark_unproven(self) -> None:
+    def set_unproven(self) -> None:
         self._known_steps.is_assumed = True
 
     def watch(self, on_request: Callable[[str], None], on_accept: Callable[[str], None]) -> None:

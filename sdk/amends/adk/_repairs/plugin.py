@@ -231,7 +231,7 @@ def observe(run: Run, event: Event) -> str:
     turn = run.turns.get((event.invocation_id, event.branch, event.author))
     if turn is not None:
         turn.seen = True
-        _mark(run, turn, event)
+        _record_turn(run, turn, event)
         if event.actions.state_delta and (text := text_of(event)):
             _note_plan(run, turn, text)
         if event.content:
@@ -264,7 +264,7 @@ def _cancelled_sibling(run: Run, agent: BaseAgent, event: Event) -> str:
     return ""
 
 
-def _mark(run: Run, turn: Turn, event: Event) -> None:
+def _record_turn(run: Run, turn: Turn, event: Event) -> None:
     """Store in an event what later calls and runs must know about its turn."""
     if event.partial:
         return

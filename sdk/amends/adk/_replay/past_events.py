@@ -12,7 +12,7 @@ from google.adk.agents.base_agent import BaseAgent
 from google.adk.agents.llm_agent import LlmAgent
 from google.genai import types
 
-from amends.adk._internals import ID_MARK, QUESTIONS
+from amends.adk._internals import ID_SEPARATOR, QUESTIONS
 from amends.adk._records.history import text_of
 from amends.adk._records.keys import ANSWER, REMARKS, STEP
 from amends.adk._replay.own_steps import assume
@@ -83,7 +83,7 @@ def has_results(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int)
 def _own_events(run: Run, agent: BaseAgent, ctx: InvocationContext, number: int) -> list[Event]:
     """Leave out the events of an agent that a tool call started. They go straight to the runner."""
     recorded = run.restarts.events_of(agent.name, number)
-    return [event for event in recorded if ID_MARK not in (event.branch or "").removeprefix(ctx.branch or "")]
+    return [event for event in recorded if ID_SEPARATOR not in (event.branch or "").removeprefix(ctx.branch or "")]
 
 
 def stage_event(run: Run, step: str) -> Event | None:

@@ -20,7 +20,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
 from amends._operator.labels import step_label
-from amends._operator.timeline import Kind, Lane, Mark, NodeChange, Span, Timeline
+from amends._operator.timeline import Flag, Kind, Lane, NodeChange, Span, Timeline
 from amends._shared.formats import LONGEST_NAME, cut, cut_middle, duration, instant
 from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET, milestone_line
 
@@ -72,27 +72,27 @@ SPAN_STYLES = {
     Kind.DEAD_LETTER: BAD,
 }
 LETTERS = {
-    Mark.REJECTED: ("x", BAD),
-    Mark.UNKNOWN: ("?", BACKWARD),
-    Mark.NOT_SENT: ("o", QUIET),
-    Mark.WIRING_FAULT: ("w", BAD),
-    Mark.FAILED: ("f", BAD),
-    Mark.RUNNING: (">", BUSY),
-    Mark.DEAD_LETTER: ("!", BAD),
+    Flag.REJECTED: ("x", BAD),
+    Flag.UNKNOWN: ("?", BACKWARD),
+    Flag.NOT_SENT: ("o", QUIET),
+    Flag.WIRING_FAULT: ("w", BAD),
+    Flag.FAILED: ("f", BAD),
+    Flag.RUNNING: (">", BUSY),
+    Flag.DEAD_LETTER: ("!", BAD),
 }
-LEGEND: Mapping[Kind | Mark, str] = {
+LEGEND: Mapping[Kind | Flag, str] = {
     Kind.ACTION: "action",
     Kind.COMPENSATION: "compensation",
     Kind.LOOKUP: "lookup",
     Kind.WAIT: "waiting",
     Kind.LOOP: "turns of a loop",
-    Mark.REJECTED: "rejected",
-    Mark.UNKNOWN: "unknown",
-    Mark.NOT_SENT: "not sent",
-    Mark.WIRING_FAULT: "configuration error",
-    Mark.FAILED: "run failed",
-    Mark.RUNNING: "running",
-    Mark.DEAD_LETTER: "dead letter",
+    Flag.REJECTED: "rejected",
+    Flag.UNKNOWN: "unknown",
+    Flag.NOT_SENT: "not sent",
+    Flag.WIRING_FAULT: "configuration error",
+    Flag.FAILED: "run failed",
+    Flag.RUNNING: "running",
+    Flag.DEAD_LETTER: "dead letter",
 }
 
 
@@ -172,9 +172,9 @@ class _Renderer:
             _, style = cells[column]
             cells[column] = (self._glyphs.cut, style or QUIET)
         for span in spans:
-            if span.mark:
+            if span.flag:
                 first, last = self._columns(span)
-                cells[first if span.mark is Mark.DEAD_LETTER else last] = LETTERS[span.mark]
+                cells[first if span.flag is Flag.DEAD_LETTER else last] = LETTERS[span.flag]
         return cells
 
     def _columns(self, span: Span) -> tuple[int, int]:
@@ -217,9 +217,9 @@ class _Renderer:
     def _legend(self) -> Iterator[Text]:
         spans = [span for lane in self._timeline.lanes for span in lane.spans]
         kinds = {span.kind for span in spans} & set(LEGEND)
-        marks = {span.mark for span in spans}
+        flags = {span.flag for span in spans}
         items = [f"{glyph} {LEGEND[kind]}" for kind, glyph in self._glyphs.spans.items() if kind in kinds]
-        items += [f"{letter} {LEGEND[mark]}" for mark, (letter, _) in LETTERS.items() if mark in marks]
+        items += [f"{letter} {LEGEND[flag]}" for flag, (letter, _) in LETTERS.items() if flag in flags]
         items.append(f"0 at {instant(Timestamp(seconds=self._timeline.begin // 1_000_000))}")
         if self._axis.cuts:
             items.append(f"{self._glyphs.cut} shortened")
@@ -242,8 +242,8 @@ def _duration(lane: Lane) -> str:
 
 
 def _note_style(lane: Lane) -> str:
-    if lane.mark:
-        _, style = LETTERS[lane.mark]
+    if lane.flag:
+        _, style = LETTERS[lane.flag]
         return style
     return OUTCOME_STYLES.get(lane.note, QUIET if lane.number == "!" else BUSY)
 

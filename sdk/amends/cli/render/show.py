@@ -384,10 +384,10 @@ def _wait_line(saga: Saga, summary: Summary, intent: Intent) -> Iterator[Text]:
     cells = (
         _offset(saga, intent.create_time),
         took,
-        note.mark.lower() or state_note(intent),
+        note.badge.lower() or state_note(intent),
         note.text,
     )
-    yield Text("  ".join(cell for cell in cells if cell), BAD if note.mark else "")
+    yield Text("  ".join(cell for cell in cells if cell), BAD if note.badge else "")
 
 
 def _intent_lines(saga: Saga, intent: Intent, *, expanded: bool) -> Iterator[Text]:

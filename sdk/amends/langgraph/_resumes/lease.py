@@ -3,9 +3,9 @@
 Two overlapping runs would each miss the other's answers and overwrite its updates. A checkpointer has no lock, but it
 keeps the first write of a note. So each run bids for the next turn number, and renews its lease until it ends.
 
-The notes are kept with the checkpoint of the saga's input. Until that exists, starts bid for turns on a `StartMark`
-instead. The winner writes the input checkpoint, which is its bid for turn 0, and the other starts then wait for that
-turn. If a run stalls and loses its lease, the `Records` still prevent a false commit.
+The notes are kept with the checkpoint of the saga's input. Until that exists, starts bid for turns on a
+`StartCheckpoint` instead. The winner writes the input checkpoint, which is its bid for turn 0, and the other starts
+then wait for that turn. If a run stalls and loses its lease, the `Records` still prevent a false commit.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
     from datetime import timedelta
 
-    from amends.langgraph._thread.checkpoints import StartMark, Thread
+    from amends.langgraph._thread.checkpoints import StartCheckpoint, Thread
 
 TURN_NOTE = "amends_turn"
 """Has a turn, its run, and the time of a renewal."""
@@ -56,7 +56,7 @@ class Turn:
         self.overlapped = False
         self._thread = thread
         self._run = uuid4().hex
-        self._bids: dict[Thread | StartMark, tuple[int, str]] = {}
+        self._bids: dict[Thread | StartCheckpoint, tuple[int, str]] = {}
 
     @asynccontextmanager
     async def take(self, is_open: Callable[[], Awaitable[bool]], wait: timedelta | None) -> AsyncGenerator[None]:
@@ -78,7 +78,7 @@ class Turn:
         polls = count()
         while True:
             inputs = await self._thread.inputs()
-            place = self._thread if inputs else self._thread.start_mark
+            place = self._thread if inputs else self._thread.start_checkpoint
             began = datetime.fromisoformat(inputs[-1].checkpoint["ts"]).timestamp() if inputs else -math.inf
             started: list[Any] = [*START, began]
             turn, holder, renewed = max([started, *await place.notes(TURN_NOTE)])
@@ -109,7 +109,7 @@ class Turn:
                 await asyncio.sleep(POLL_S)
             waited_for.add(turn + 1)
 
-    async def _held(self) -> dict[Thread | StartMark, tuple[int, str]]:
+    async def _held(self) -> dict[Thread | StartCheckpoint, tuple[int, str]]:
         """Return this run's bids, with turn 0 once it has stored the input."""
         has_input = self.is_start and self.invoked and await self._thread.inputs()
         return {self._thread: START, **self._bids} if has_input else self._bids
@@ -119,8 +119,8 @@ class Turn:
             await asyncio.sleep(RENEW_S)
             with suppress(Exception):  # the next renewal may succeed
                 held = await self._held()
-                # A run that finds the input checkpoint never reads the mark.
-                place = self._thread if self._thread in held else self._thread.start_mark
+                # A run that finds the input checkpoint never reads the start checkpoint.
+                place = self._thread if self._thread in held else self._thread.start_checkpoint
                 await place.note(TURN_NOTE, uuid4().hex, [*held[place], time.time()])
 
     async def _release(self) -> None:

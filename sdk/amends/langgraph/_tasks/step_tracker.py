@@ -46,7 +46,7 @@ class StepTracker:
         """Read what earlier runs requested and accepted."""
         await self._state.recall_notes()
         self._first_reads = dict(await self._thread.notes(READ_NOTE))
-        self._has_ended = bool(await self._thread.notes(COMMIT_NOTE))  # a stored note may have no end mark
+        self._has_ended = bool(await self._thread.notes(COMMIT_NOTE))  # a stored note may have no end checkpoint
         for step, places in await self._read():
             self.lost.discard(step)
             if step in effects:
@@ -102,7 +102,7 @@ class StepTracker:
         self.lost.discard(step)
         self._state.writes.check()
         await self._thread.note(STEP_NOTE, f"{step} {places}", [step, places])
-        has_ended = self._has_ended or await self._thread.has_end_mark()
+        has_ended = self._has_ended or await self._thread.has_end_checkpoint()
         if has_ended and any(step not in accepted for accepted in await self._thread.notes(COMMIT_NOTE)):
             raise GraphRunError(f"another run has ended the graph without step {step!r}")
         return attempt
@@ -125,12 +125,12 @@ class StepTracker:
     async def unaccepted(self, checkpoint_id: str) -> tuple[set[str], set[str]]:
         """Return the requested steps that the final checkpoint does not accept, and which of them may be in flight.
 
-        A request stores its note and then looks for the commit's mark. The commit does the opposite. So a concurrent
-        run cannot add a step between this check and the commit.
+        A request stores its note and then looks for the commit's end checkpoint. The commit does the opposite. So a
+        concurrent run cannot add a step between this check and the commit.
         """
         accepted = await self._accepted_at("", checkpoint_id)
         await self._thread.note(COMMIT_NOTE, checkpoint_id, sorted(accepted))
-        await self._thread.mark_end()
+        await self._thread.record_end()
         steps = {step for step, _ in await self._read()} - accepted
         return steps, steps - self._unsent
 

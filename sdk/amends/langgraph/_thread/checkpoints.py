@@ -8,7 +8,7 @@ The metadata also has a digest of the input, the `required_steps`, the steps who
 the saga has `pivot` and `then`. The notes hold answers, leases, step names, ids and the types of hidden errors. Calls,
 questions, updates and arguments are stored only as digests.
 
-Two empty checkpoints serve as marks. One in a namespace that starts with `amends_start:` holds the lease of a start,
+Two empty checkpoints serve as flags. One in a namespace that starts with `amends_start:` holds the lease of a start,
 and a refused start can leave it behind. One in `amends_end:` marks that a run has ended the graph.
 
 The saga's labels `langgraph.thread` and `langgraph.input` hold the thread's id and a digest of the input.
@@ -66,7 +66,7 @@ class Thread:
         self._parents: dict[tuple[str, str | None], str | None] = {}
         """The parent of each superstep's checkpoint that `unknown_nodes` has loaded, by namespace and id."""
         self._end_namespace = f"amends_end:{uuid5(NAMESPACE_OID, saga_id)}"
-        self.start_mark = StartMark(self, f"amends_start:{uuid5(NAMESPACE_OID, saga_id)}")
+        self.start_checkpoint = StartCheckpoint(self, f"amends_start:{uuid5(NAMESPACE_OID, saga_id)}")
 
     def at(self, checkpoint_id: str | None = None, namespace: str = "") -> RunnableConfig:
         """Return the config of a checkpoint. The default is the root graph's latest."""
@@ -244,23 +244,23 @@ class Thread:
         writes = (write for saved in await self.inputs() for write in saved.pending_writes or ())
         return [value for _, channel, value in writes if channel == kind]
 
-    async def mark(self, namespace: str) -> RunnableConfig:
+    async def put_empty(self, namespace: str) -> RunnableConfig:
         """Store an empty checkpoint in a namespace that no graph has. Safe to repeat."""
-        mark = empty_checkpoint()
-        mark["id"] = str(UUID(int=0))  # it is never the thread's latest checkpoint
-        await self.saver.aput(self.at(None, namespace), mark, {"source": "fork", "step": -1}, {})
-        return self.at(mark["id"], namespace)
+        empty = empty_checkpoint()
+        empty["id"] = str(UUID(int=0))  # it is never the thread's latest checkpoint
+        await self.saver.aput(self.at(None, namespace), empty, {"source": "fork", "step": -1}, {})
+        return self.at(empty["id"], namespace)
 
-    async def mark_end(self) -> None:
+    async def record_end(self) -> None:
         """Record that a run has ended the graph."""
-        await self.mark(self._end_namespace)
+        await self.put_empty(self._end_namespace)
 
-    async def has_end_mark(self) -> bool:
+    async def has_end_checkpoint(self) -> bool:
         """Unlike `notes`, this does not get slower with each step."""
         return await self.get(self._end_namespace) is not None
 
 
-class StartMark:
+class StartCheckpoint:
     """An empty checkpoint that keeps the notes of a saga's starts until its input has a checkpoint."""
 
     def __init__(self, thread: Thread, namespace: str) -> None:
@@ -270,14 +270,14 @@ class StartMark:
 
     async def note(self, kind: str, key: str, value: object) -> None:
         """As `Thread.note`."""
-        self._place = self._place or await self._thread.mark(self._namespace)
+        self._place = self._place or await self._thread.put_empty(self._namespace)
         await self._thread.saver.aput_writes(self._place, [(kind, value)], _task_id(kind, key))
 
     async def notes(self, kind: str) -> list[Any]:
-        if (mark := await self._thread.get(self._namespace)) is None:
+        if (empty := await self._thread.get(self._namespace)) is None:
             return []
-        self._place = mark.config
-        return [value for _, channel, value in mark.pending_writes or () if channel == kind]
+        self._place = empty.config
+        return [value for _, channel, value in empty.pending_writes or () if channel == kind]
 
 
 def _task_id(kind: str, key: str) -> str:

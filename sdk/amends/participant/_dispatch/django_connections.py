@@ -146,7 +146,7 @@ def _recycle(connection: BaseDatabaseWrapper) -> None:
     while connection.in_atomic_block:  # The handler entered a block and never left it.
         transaction.atomic(using=connection.alias).__exit__(Error, None, None)
     connection.close_if_unusable_or_obsolete()
-    django_pools.mark_idle(connection)
+    django_pools.clear_close_time(connection)
 
 
 def _queue(work: Callable[[], None]) -> bool:
@@ -216,7 +216,7 @@ def _close_if_unusable(connection: BaseDatabaseWrapper) -> None:
         connection.close_if_unusable_or_obsolete()
     finally:
         connection.close_at = close_at
-        django_pools.mark_idle(connection)
+        django_pools.clear_close_time(connection)
 
 
 def _close_shared() -> None:

@@ -91,11 +91,11 @@ class Lane:
     def entered(self) -> Generator[None]:
         """Assign the block to this lane, with the tasks and handlers that it starts."""
         token = current_lane.set(self)
-        marked = is_interleaved.set(True)
+        interleaved_token = is_interleaved.set(True)
         try:
             yield
         finally:
-            is_interleaved.reset(marked)
+            is_interleaved.reset(interleaved_token)
             current_lane.reset(token)
 
     async def call(self, name: str, send: Callable[[], Awaitable[T]]) -> T:

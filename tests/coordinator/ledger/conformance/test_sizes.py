@@ -81,7 +81,7 @@ async def test_large_writes_are_split_and_a_small_one_goes_ahead(ledger, monkeyp
 
 @sql_only
 async def test_long_backlog_is_measured_in_several_claims(ledger, monkeypatch):
-    monkeypatch.setattr(tasks, "MARKED_PER_CLAIM", 3)
+    monkeypatch.setattr(tasks, "LISTED_AS_LARGE_PER_CLAIM", 3)
     await fill(ledger)
     assert await claim(ledger, limit=2, large_bytes=0) == ([], True, True)
     assert await claim(ledger, limit=4, large_bytes=0) == ([], True, True)

@@ -195,7 +195,7 @@ class Graph:
         if (number, steps) not in self._marked:
             saga = self.sagas[number]
             intents = tuple(
-                barrier.mark_barrier_missing(saga.plan.by_name[each.step], each)
+                barrier.with_barrier_missing(saga.plan.by_name[each.step], each)
                 if each.in_flight and self._place[each.step] in steps
                 else each
                 for each in saga.intents

@@ -122,9 +122,9 @@ def plans(wanted: SagaFilter) -> list[QueryPlan]:
     states = sorted(wanted.possible_states)
     by_state: list[QueryPlan] = []
     if wanted.attention_required:
-        by_state.append(_by_state(states, _marked("ix_saga_attention", "attention")))
+        by_state.append(_by_state(states, _flagged("ix_saga_attention", "attention")))
     if wanted.unproven or wanted.unchecked:  # Sagas are checked one at a time, so the scan has few to skip.
-        by_state.append(_by_state(states, _marked("ix_saga_unproven", "unproven")))
+        by_state.append(_by_state(states, _flagged("ix_saga_unproven", "unproven")))
     if wanted.stalled_since is not None or wanted.failing_method:
         by_state.append(_by_state(states, _unfinished))
     if wanted.definition_name:
@@ -164,7 +164,7 @@ def _in_state(state: SagaState) -> IndexScan:
     return IndexScan(index="ix_saga_state", values={"state": state.value}, covers=frozenset({"state"}))
 
 
-def _marked(index: str, covered: str) -> Callable[[SagaState], IndexScan]:
+def _flagged(index: str, covered: str) -> Callable[[SagaState], IndexScan]:
     return lambda state: _settled(index, state, {}, covered)
 
 

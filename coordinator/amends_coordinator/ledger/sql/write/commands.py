@@ -171,7 +171,7 @@ def request_abort(
 
     for number, (run, verdict) in enumerate(zip(runs, verdicts, strict=True)):
         if verdict is not AbortVerdict.UNCHANGED:
-            changes = _stopping_changes(run, failure) if verdict is AbortVerdict.MARK else {"abort_requested": True}
+            changes = _stopping_changes(run, failure) if verdict is AbortVerdict.STOP else {"abort_requested": True}
             _change_saga(connection, run["id"], changes)
             put_audit(connection, audit.for_run(run["id"], number))
     return True

@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import AuditEntry, ClaimQuota, InstanceRow, ParticipantRow
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
-MARKED_PER_CLAIM = 1_000
-"""A claim ends after it has marked this many sagas as large, so that its transaction stays short."""
+LISTED_AS_LARGE_PER_CLAIM = 1_000
+"""A claim ends after it has listed this many sagas as large, so that its transaction stays short."""
 
 NEVER_DEFAULT = -1
 """The rank of a version whose registrant was not allowed to replace the default."""
@@ -73,7 +73,7 @@ def claim(
     saga = schema.saga
     selector = ClaimSelector(limit=limit, held=held, room=room)
     unowned: set[str] = set()
-    marked_count = 0
+    listed_count = 0
 
     for goes_first in (True, False):
         has_more = True
@@ -94,13 +94,13 @@ def claim(
                 elif letter := _end_crash_loop(connection, saga_id, now):
                     on_crash_loop(letter)
             if skipped := sizes.offer_all(connection, selector, offers):
-                # The mark lets later queries skip these sagas, and reach the small ones behind them.
-                sizes.mark_large(connection, skipped)
-                marked_count += len(skipped)
+                # The list lets later queries skip these sagas, and reach the small ones behind them.
+                sizes.list_as_large(connection, skipped)
+                listed_count += len(skipped)
 
             # The next query excludes full queues, and large sagas if they do not fit.
             has_more = len(rows) == row_limit
-            if has_more and marked_count >= MARKED_PER_CLAIM:
+            if has_more and listed_count >= LISTED_AS_LARGE_PER_CLAIM:
                 selector.cut_short()
 
     claimed = [saga_id for saga_id in selector.picked if saga_id in unowned]
@@ -137,7 +137,7 @@ def _due(*, goes_first: bool, any_saturated: bool, skip_large: bool) -> Select[A
         has_room = or_(saga.c.waits_for.not_in(bindparam("saturated", expanding=True)), timed_out)
     fits = and_(has_room, saga.c.format <= FORMAT)
     if skip_large:  # CASE keeps the subquery from becoming a join, which could change the plan.
-        fits = case((sizes.IS_MARKED_LARGE, false()), else_=fits)
+        fits = case((sizes.IS_LISTED_AS_LARGE, false()), else_=fits)
 
     return (
         select(saga.c.id, saga.c.owner, saga.c.waits_for, timed_out)

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from amends._definition.payloads import message_class, to_message
 from amends._definition.protos.descriptors import descriptor_of
-from amends._shared.payloads.rules import holds_marked
+from amends._shared.payloads.rules import holds_sensitive
 from amends._shared.tracing import exception_message
 from amends._support.optional_classes import is_any_of
 from amends.errors import WrongMessageError
@@ -54,7 +54,7 @@ def rejection_message(error: BaseException, request_type: type, request: object)
         if quoted := exception_message(link):
             text = text.replace(quoted, _without_values(link, quoted))
 
-    # A marked value may itself be a URL, which would no longer be found without its query.
+    # A sensitive value may itself be a URL, which would no longer be found without its query.
     text = _without_credentials(_masked(text, secrets, str))
 
     # Decoding comes last, because it can put a space into a query.
@@ -115,11 +115,11 @@ def _without_values(error: Any, text: str) -> str:
 
 
 def _secrets(request_type: type, request: object) -> list[str]:
-    """Return the request's marked values. The longest goes first, because one secret may contain another."""
-    if not any(map(holds_marked, descriptor_of(message_class(request_type)).fields)):
+    """Return the request's sensitive values. The longest goes first, because one secret may contain another."""
+    if not any(map(holds_sensitive, descriptor_of(message_class(request_type)).fields)):
         return []
-    marked = _marked_texts(to_message(request_type, request), is_marked=False)
-    secrets = {secret for secret in marked if len(secret) >= _MIN_SECRET_LENGTH}
+    sensitive = _sensitive_texts(to_message(request_type, request), is_sensitive=False)
+    secrets = {secret for secret in sensitive if len(secret) >= _MIN_SECRET_LENGTH}
     return sorted(sorted(secrets), key=len, reverse=True)
 
 
@@ -131,17 +131,17 @@ def _masked(text: str, secrets: Sequence[str], *decoders: Callable[[str], str]) 
     return text
 
 
-def _marked_texts(value: object, *, is_marked: bool) -> Iterator[str]:
+def _sensitive_texts(value: object, *, is_sensitive: bool) -> Iterator[str]:
     """Yield the ways in which an exception may print each value inside a field that has `debug_redact`."""
     if isinstance(value, Message):
         for field, content in value.ListFields():
-            yield from _marked_texts(content, is_marked=is_marked or field.GetOptions().debug_redact)
+            yield from _sensitive_texts(content, is_sensitive=is_sensitive or field.GetOptions().debug_redact)
     elif isinstance(value, Mapping):
-        yield from _marked_texts(list(cast("Any", value).items()), is_marked=is_marked)
+        yield from _sensitive_texts(list(cast("Any", value).items()), is_sensitive=is_sensitive)
     elif isinstance(value, Sequence) and not isinstance(value, str | bytes):
         for item in cast("Sequence[object]", value):
-            yield from _marked_texts(item, is_marked=is_marked)
-    elif is_marked:
+            yield from _sensitive_texts(item, is_sensitive=is_sensitive)
+    elif is_sensitive:
         yield repr(value).removeprefix("b").strip("'\"")
         printed = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
         yield from printed.strip().splitlines()

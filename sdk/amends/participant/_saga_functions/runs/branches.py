@@ -70,7 +70,7 @@ class Branch:
     rejected_reason: str = ""
     is_cancelled: bool = False
 
-    def mark_read(self) -> None:
+    def record_read(self) -> None:
         self.has_unread_result = False
         self.unread_failure = ""
 
@@ -101,16 +101,16 @@ class Task(asyncio.Task[Any]):
         try:
             return (yield from super().__await__())
         finally:
-            self.branch.mark_read()
+            self.branch.record_read()
 
     def result(self) -> Any:
-        self.branch.mark_read()
+        self.branch.record_read()
         return super().result()
 
     def exception(self) -> BaseException | None:
         self.branch.unread_failure = ""
         if asyncio.current_task(self.get_loop()):  # A callback that checks for errors tells the function of no success.
-            self.branch.mark_read()
+            self.branch.record_read()
         return super().exception()
 
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:

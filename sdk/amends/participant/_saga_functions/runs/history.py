@@ -38,7 +38,7 @@ class History:
     def add(self, outcome: HistoryStep) -> None:
         self.unseen[outcome.outcome_number] = outcome
 
-    def mark_seen(self, outcome: HistoryStep) -> None:
+    def record_seen(self, outcome: HistoryStep) -> None:
         del self.unseen[outcome.outcome_number]
         self.seen_count += 1
         time = outcome.outcome_time

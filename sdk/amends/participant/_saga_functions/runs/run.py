@@ -145,12 +145,12 @@ class Run:
         """Return whether the saga has a marker, or gets it now because no earlier run has gone further."""
         if patch.name not in self._patches:
             marker = self.history.unasked.pop(patch.name + PATCH_SUFFIX, None)
-            is_marked = marker is not None or patch.name in self.coordinator.retired_patches
-            is_new = not is_marked and not self.history.unasked
-            self._patches[patch.name] = is_marked or is_new
+            has_marker = marker is not None or patch.name in self.coordinator.retired_patches
+            is_new = not has_marker and not self.history.unasked
+            self._patches[patch.name] = has_marker or is_new
             if is_new:
                 self._unsent_patches.append(patch)
-            elif patch.retired and not is_marked:
+            elif patch.retired and not has_marker:
                 self.retired_too_early = patch.name
             self.branches.changed.set()
         return self._patches[patch.name]
@@ -262,7 +262,7 @@ class Run:
 
     def _deliver(self, outcome: HistoryStep) -> None:
         was_past_point_of_no_return = self.history.has_seen_point_of_no_return
-        self.history.mark_seen(outcome)
+        self.history.record_seen(outcome)
         self.branches.are_reacting = True
         if self.branches.failed and self.history.has_seen_point_of_no_return and not was_past_point_of_no_return:
             # A function can still handle the failure of a `try_call` after its pivot.
