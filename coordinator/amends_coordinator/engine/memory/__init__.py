@@ -7,8 +7,8 @@ A `StartSaga` request with a large input meets these limits, in this order:
 2. The API checks the input against the payload limit. `size_limits` refuses the start if the saga's requests would
    copy so much of the input that they exceed the limit per saga.
 3. `pools` counts the saga against `AMENDS_MAX_RUNNING_BYTES`, and `execution.queues.quotas` against its
-   participant's share.
-   Without room, the saga waits in the ledger for the sweeper. Once it is stored, the request releases its reservation.
+   participant's share. Without room, the saga waits in the ledger for the sweeper. Once it is stored, the request
+   releases its reservation.
 4. Before each call, `size_limits` checks the call's request. If the method's recent responses were large, its slot
    includes a reservation from `responses`, which lasts until its response is stored.
 5. After each write, `pools` counts the saga's new size. If the saga has grown and its pool is full, it is evicted and
