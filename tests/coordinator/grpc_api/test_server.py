@@ -39,6 +39,9 @@ LATE_CODES = {Code.DEADLINE_EXCEEDED, Code.CANCELLED}
 METHODS = [method for service in PUBLIC_SERVICES for method in service.methods]
 
 
+NEED_NO_FIELD = ("List", "GetCaller", "GetQueueStatistics", "GetSagaStatistics")
+
+
 def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
     service = method.containing_service
     assert service is not None
@@ -51,7 +54,7 @@ def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 async def test_every_method_is_implemented(served: Served, method: MethodDescriptor) -> None:
     request = GetMessageClass(method.input_type)().SerializeToString()
-    if method.name.startswith(("List", "GetCaller", "GetQueueStatistics")) and method.name != "ListIncompatibilities":
+    if method.name.startswith(NEED_NO_FIELD) and method.name != "ListIncompatibilities":
         await call(served.channel, method, request)
         return
     refusal = await refused(call(served.channel, method, request))

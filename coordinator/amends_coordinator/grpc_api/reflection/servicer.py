@@ -122,7 +122,8 @@ class Reflection:
 @cache
 def _comments() -> dict[str, bytes]:
     """Return a serialized file with only the comments of each public proto. Generated Python code lacks them."""
-    comments = FileDescriptorSet.FromString(files(__package__).joinpath("comments.binpb").read_bytes())
+    resource = files("amends_coordinator.grpc_api.reflection") / "comments.binpb"
+    comments = FileDescriptorSet.FromString(resource.read_bytes())
     return {file.name: file.SerializeToString() for file in comments.file}
 
 
