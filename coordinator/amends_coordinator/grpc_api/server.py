@@ -11,7 +11,7 @@ import grpc
 from google.protobuf import empty_pb2, field_mask_pb2, struct_pb2, wrappers_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # has stubs, but no py.typed
 
-from amends._shared.shutdown_guard import ShutdownGuard
+from amends._shared.shutdown_trigger import ShutdownTrigger
 from amends._shared.tls.files import METADATA_OPTIONS
 from amends._shared.tracing import untraced
 from amends.v1 import error_reason_pb2, operator_service_pb2, registry_service_pb2, saga_service_pb2
@@ -103,7 +103,7 @@ class ApiServer(grpc.GenericRpcHandler):
         self._settings = settings
         self._api: Api | None = None
         self._needs_start = False
-        self._guards: list[ShutdownGuard] = []
+        self._shutdown_triggers: list[ShutdownTrigger] = []
         self._server = grpc.aio.server(options=_options(settings))
         self._probes = [grpc.aio.server(options=_options(settings))] if settings.health_port else []
         self.health = Health([self._server, *self._probes], [service.full_name for service in PUBLIC_SERVICES])
@@ -148,7 +148,7 @@ class ApiServer(grpc.GenericRpcHandler):
             for server in (self._server, *self._probes):
                 with untraced():  # handlers, and the executors that they start, inherit this context
                     await server.start()
-                self._guards.append(ShutdownGuard(server))
+                self._shutdown_triggers.append(ShutdownTrigger(server))
 
     async def stop(self, grace_s: float) -> None:
         """Refuse new requests, wait up to `grace_s` for those in flight, then close the port. Idempotent."""
@@ -158,8 +158,8 @@ class ApiServer(grpc.GenericRpcHandler):
         else:
             await self._api.tracker.close(grace_s=grace_s)
         await asyncio.gather(*(server.stop(FLUSH_S) for server in (self._server, *self._probes)))
-        while self._guards:
-            self._guards.pop().cancel()
+        while self._shutdown_triggers:
+            self._shutdown_triggers.pop().cancel()
 
 
 def _listen(

@@ -14,12 +14,12 @@ from amends._definition.services import BarrierDatabase
 from amends._storage.barrier.acquisition import BarrierCall
 from amends._storage.barrier.effect import Effect, EffectWork
 from amends._storage.barrier.errors import BarrierUseError
-from amends._storage.barrier.guards import AsyncBlock, SyncBlock, WorkT
+from amends._storage.barrier.life_cycle import AsyncBlock, SyncBlock, WorkT
 from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE, purge_work
 from amends._storage.barrier.transaction import TransactionWork, lookup_work
 from amends.django._store import AsyncDjangoStore, DjangoStore
 from amends.django._transactions import alias_for
-from amends.participant._guards import ActionReader
+from amends.participant._open_barriers import ActionReader
 from amends.participant.context import current_step
 from amends.participant.errors import NotInStep
 

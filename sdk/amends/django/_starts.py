@@ -15,7 +15,7 @@ from amends._definition.parameters import NO_INPUT
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.databases import TEST_ONLY_TRANSACTION
 from amends._storage.barrier.effect import EffectWork
-from amends._storage.barrier.guards import current_block
+from amends._storage.barrier.life_cycle import current_block
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.starts import start_row
 from amends._storage.outbox.store import wake_relays

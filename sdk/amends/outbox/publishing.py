@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from amends._storage.barrier.guards import current_block
+from amends._storage.barrier.life_cycle import current_block
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.rows import Row, new_row
 from amends.barrier import BarrierUseError, before_commit

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends._inference.database_writes import DatabaseWrites
-    from amends.participant._guards import ActionReader, OpenBarrier, SyncOpenBarrier
+    from amends.participant._open_barriers import ActionReader, OpenBarrier, SyncOpenBarrier
 
 SagaId = NewType("SagaId", str)
 StepName = NewType("StepName", str)

@@ -8,7 +8,7 @@ import pytest
 from amends._storage.barrier.acquisition import MUST_COMMIT, BarrierCall, RuleMatch, verdict_of
 from amends._storage.barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends._storage.barrier.store import Row
-from amends.participant._guards import Answer
+from amends.participant._open_barriers import Answer
 from amends.participant._wire import Refusal
 from amends.participant.context import Direction, ServedCall, StepContext, StepKind
 

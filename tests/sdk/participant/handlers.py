@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 from opentelemetry import trace
 
 from amends import Rejected, TryLater, current_step
-from amends.participant._guards import Answer as Committed
-from amends.participant._guards import Verdict
+from amends.participant._open_barriers import Answer as Committed
+from amends.participant._open_barriers import Verdict
 from shop.inventory.v1.inventory_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
 from tests.sdk.participant.plain_client import ABORTED
 from tests.support.participant.calls import PlainBehaviour

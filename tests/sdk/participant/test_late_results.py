@@ -5,7 +5,7 @@ import pytest
 from amends import Rejected, StepContext
 from amends.participant import _wire as wire
 from amends.participant._dispatch.late_results import LIMIT_BYTES, LateResults
-from amends.participant._guards import Answer
+from amends.participant._open_barriers import Answer
 from tests.support.participant.calls import as_step
 
 pytestmark = pytest.mark.unit

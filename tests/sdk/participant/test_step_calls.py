@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from amends.participant._dispatch.call import Call, Executor, ReceivedRequest, ServedMethod
 from amends.participant._dispatch.concurrency import CallsInFlight, run_sync
 from amends.participant._dispatch.step_calls import StepCalls
-from amends.participant._guards import Verdict
+from amends.participant._open_barriers import Verdict
 from amends.participant._wire import Refusal
 from tests.support.participant.calls import as_step
 

@@ -12,8 +12,8 @@ import pytest
 from google.protobuf.message import Message
 
 from amends import ParticipantServer, Rejected, current_step
-from amends.participant._guards import Answer as Committed
-from amends.participant._guards import Decided, Verdict
+from amends.participant._open_barriers import Answer as Committed
+from amends.participant._open_barriers import Decided, Verdict
 from amends.participant._wire import Refusal
 from shop.inventory.v1.inventory_pb2 import ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub

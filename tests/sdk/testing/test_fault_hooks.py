@@ -11,7 +11,7 @@ import pytest
 
 from amends import Committed, Compensated, current_step
 from amends.participant import Direction, StepKind
-from amends.participant._guards import Answer as Stored
+from amends.participant._open_barriers import Answer as Stored
 from amends.testing import (
     Answer,
     CallSite,

@@ -19,11 +19,11 @@ from google.protobuf.message import Message
 
 from amends._storage.barrier import acquisition
 from amends._storage.barrier.errors import UndecidedError
-from amends._storage.barrier.guards import BarrierWork
+from amends._storage.barrier.life_cycle import BarrierWork
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Row, Store, Values
 from amends.participant import _wire as wire
-from amends.participant._guards import Answer, Verdict
+from amends.participant._open_barriers import Answer, Verdict
 from amends.participant.context import ActionTarget, Direction, StepKind, StoredAction
 from amends.participant.errors import Rejected
 

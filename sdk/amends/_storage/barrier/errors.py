@@ -13,7 +13,7 @@ from amends._shared.tracing import exception_message
 from amends._storage.barrier.lock_waits import lock_waits
 from amends._storage.barrier.lost_locks import note_loss
 from amends.errors import AmendsError
-from amends.participant._guards import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
+from amends.participant._open_barriers import UndecidedError as UndecidedError  # noqa: PLC0414 - re-exported
 from amends.participant.context import Direction, current_step_or_none
 from amends.participant.errors import Contention, TryLater
 

@@ -12,12 +12,12 @@ from amends._storage.barrier import acquisition
 from amends._storage.barrier.acquisition import BarrierCall
 from amends._storage.barrier.coverage import watch_other_connections
 from amends._storage.barrier.errors import UNDEFINED_TABLE, BarrierUseError, UndecidedError, sqlstate_of
-from amends._storage.barrier.guards import BarrierWork, limit_lock_wait
+from amends._storage.barrier.life_cycle import BarrierWork, limit_lock_wait
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Store
 from amends.errors import DefinitionError
 from amends.participant import _wire as wire
-from amends.participant._guards import Answer, Verdict
+from amends.participant._open_barriers import Answer, Verdict
 from amends.participant.context import Direction, StoredAction
 from amends.participant.errors import Rejected
 

@@ -16,7 +16,7 @@ from amends._definition.protos.proto_files import heartbeat_s, method_messages
 from amends._shared import headers
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import wait_on_loop
-from amends.participant._guards import Verdict
+from amends.participant._open_barriers import Verdict
 from amends.participant.context import StepContext
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from amends._shared import headers
-from amends.participant._guards import Answer, Verdict
+from amends.participant._open_barriers import Answer, Verdict
 from amends.participant.context import Direction, is_rejection
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from amends.participant._dispatch.call import Call
     from amends.participant._dispatch.concurrency import KeyMemory
-    from amends.participant._guards import Verdict
+    from amends.participant._open_barriers import Verdict
     from amends.participant.context import StepContext
 
 

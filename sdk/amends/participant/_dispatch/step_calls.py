@@ -16,7 +16,7 @@
    * It returns a wrong value: logged, and sent as `INTERNAL`.
    * The call is cancelled: nothing is sent.
 
-4. If the handler opened a barrier, that barrier commits or rolls back and may replace the result (see `_guards`).
+4. If the handler opened a barrier, that barrier commits or rolls back and may replace the result (`_open_barriers`).
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ from amends.participant._dispatch.long_steps import LongSteps
 from amends.participant._dispatch.python_steps.stored_responses import servicer_relies_on_row
 from amends.participant._dispatch.services import source_location
 from amends.participant._dispatch.tracing import StepSpan, server_span
-from amends.participant._guards import Answer, OpenBarrier, SyncOpenBarrier, Verdict, about_to_commit
+from amends.participant._open_barriers import Answer, OpenBarrier, SyncOpenBarrier, Verdict, about_to_commit
 from amends.participant.context import (
     CURRENT_STEP,
     Direction,

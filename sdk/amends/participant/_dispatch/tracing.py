@@ -20,14 +20,14 @@ from opentelemetry.trace import SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._shared.tracing import record_exception
-from amends.participant._guards import Answer
+from amends.participant._open_barriers import Answer
 from amends.participant._wire import Refusal
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Span
 
-    from amends.participant._guards import Verdict
+    from amends.participant._open_barriers import Verdict
     from amends.participant.context import StepContext
 
 RPC_SYSTEM = "rpc.system.name"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from amends.participant._guards import about_to_commit
+from amends.participant._open_barriers import about_to_commit
 from amends.participant.context import Direction, StepKind
 from amends.testing._runtime.fault import CallSite, Change, RunFactory, WriteSite
 from amends.testing._runtime.in_process import ProcessDied

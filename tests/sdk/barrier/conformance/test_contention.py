@@ -14,7 +14,7 @@ from django.db import connections
 from sqlalchemy import event, text
 
 from amends import current_step
-from amends._storage.barrier import guards
+from amends._storage.barrier import life_cycle
 from amends._storage.barrier.lock_waits import LockWaits
 from amends.http import send
 from tests.support.barrier.declared_step import STEP, answer_naming, declared_step, is_try_later, sell_ticket, url_of
@@ -221,9 +221,9 @@ async def test_retry_that_waits_for_a_lock_answers_before_its_deadline(server, c
 @pytest.mark.parametrize(("has_deadlocked", "long_count"), [(False, 16), (True, 1)])
 async def test_lock_waits_are_short_only_among_deadlocks(server, has_deadlocked, long_count, monkeypatch):
     """A step that always gave up early would never get a row that other transactions hold in turn, for seconds each."""
-    monkeypatch.setattr(guards, "lock_waits", LockWaits())
+    monkeypatch.setattr(life_cycle, "lock_waits", LockWaits())
     if has_deadlocked:
-        guards.lock_waits.note_deadlock()
+        life_cycle.lock_waits.note_deadlock()
     waits_ms = []
 
     def note_wait(session):

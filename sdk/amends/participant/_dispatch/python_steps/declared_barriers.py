@@ -19,7 +19,7 @@ from amends._definition.services import BarrierDatabase, Service, check_barrier
 from amends._shared import headers
 from amends._shared.payloads.marks import attach, split_accepted_request, table_in_header
 from amends.participant._dispatch.concurrency import run_sync
-from amends.participant._guards import ActionReader, Decided, UndecidedError
+from amends.participant._open_barriers import ActionReader, Decided, UndecidedError
 from amends.participant.context import ActionTarget, StepContext, current_step_or_none
 from amends.participant.errors import InvalidParticipantError, NotInStep
 

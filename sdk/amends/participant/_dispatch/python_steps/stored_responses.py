@@ -48,7 +48,7 @@ from amends.participant._dispatch.python_steps.declared_barriers import (
     marked,
     served_step,
 )
-from amends.participant._guards import Decided
+from amends.participant._open_barriers import Decided
 from amends.participant.context import Direction, StepContext, by_key, step_context
 from amends.participant.errors import NotDone, Rejected
 
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from amends._definition.decorators.python_steps import FunctionStep
     from amends.participant._dispatch.handler_contexts import HandlerContext
     from amends.participant._dispatch.python_steps.declared_barriers import AsyncBehaviour, Behaviour
-    from amends.participant._guards import ActionReader
+    from amends.participant._open_barriers import ActionReader
 
 
 log = logging.getLogger("amends.participant")

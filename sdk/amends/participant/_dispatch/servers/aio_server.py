@@ -31,7 +31,7 @@ from amends.participant._dispatch.handler_contexts import ContextInThread
 from amends.participant._dispatch.servers.error_masking import failing_handler, mask_errors
 from amends.participant._dispatch.servers.local_calls import CallDetails
 from amends.participant._dispatch.step_calls import StepCalls, doubt_of_status, log
-from amends.participant._guards import Verdict
+from amends.participant._open_barriers import Verdict
 from amends.participant.context import by_key, current_step
 from amends.participant.errors import NotInStep
 

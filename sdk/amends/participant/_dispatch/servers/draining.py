@@ -17,7 +17,7 @@ from amends.participant._dispatch.step_calls import StepCalls
 
 if TYPE_CHECKING:
     from amends.participant._dispatch.call import Call
-    from amends.participant._guards import Verdict
+    from amends.participant._open_barriers import Verdict
 
 QUIET_S = 1.0
 """After this long without a new step, no other is likely to be on its way. A busy coordinator sends calls in bursts."""

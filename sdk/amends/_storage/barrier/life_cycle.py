@@ -1,7 +1,7 @@
 """The life cycle shared by `transaction`, `effect` and `lookup`.
 
 Each implements `BarrierWork` once, for a blocking `Store`. `AsyncBlock` and `SyncBlock` own the stores and connect the
-work to the participant's dispatcher (see `amends.participant._guards`).
+work to the participant's dispatcher (see `amends.participant._open_barriers`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from amends._storage.barrier.rules import RowState
 from amends._storage.barrier.store import POOL_WAIT_SHARE, AsyncStore, Store
 from amends.participant import _wire as wire
 from amends.participant._dispatch.concurrency import run_to_completion
-from amends.participant._guards import ActionReader, Decided, Verdict
+from amends.participant._open_barriers import ActionReader, Decided, Verdict
 from amends.participant.context import Direction, current_step, current_step_or_none
 from amends.participant.errors import NotInStep, Rejected, TryLater
 

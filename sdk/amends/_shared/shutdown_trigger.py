@@ -13,11 +13,11 @@ import contextlib
 import grpc
 
 
-class ShutdownGuard(asyncio.Task[object]):
+class ShutdownTrigger(asyncio.Task[object]):
     """An idle task whose `cancel` begins the shutdown of `server`. Cancel it once the server has stopped."""
 
     def __init__(self, server: grpc.aio.Server) -> None:
-        super().__init__(asyncio.Event().wait(), name="amends-shutdown-guard")
+        super().__init__(asyncio.Event().wait(), name="amends-shutdown-trigger")
         self._server = server
 
     def cancel(self, msg: object = None) -> bool:
