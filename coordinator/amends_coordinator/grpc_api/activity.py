@@ -8,7 +8,7 @@ from amends._shared.saga_functions import signal_of
 from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome
-from amends_coordinator.core.retries.retried_calls import is_retried
+from amends_coordinator.core.retries.call_status import is_retried
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

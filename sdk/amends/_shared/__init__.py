@@ -1,1 +1,1 @@
-"""The rules and helpers that the coordinator imports. It imports no other hand-written SDK code."""
+"""The rules and helpers that the coordinator imports. Of the other SDK code, it imports only `amends.errors`."""

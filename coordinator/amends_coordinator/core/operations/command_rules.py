@@ -50,7 +50,7 @@ from amends_coordinator.core.model.states import (
 )
 from amends_coordinator.core.model.step_sets import below, contains, descending
 from amends_coordinator.core.operations.restore import reports_missing_client
-from amends_coordinator.core.retries.retried_calls import is_retried
+from amends_coordinator.core.retries.call_status import is_retried
 from amends_coordinator.core.settle import new_intent, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove, SagaMove
 

@@ -24,7 +24,7 @@ from amends_coordinator.core.model.locks import LockId, name_of
 from amends_coordinator.core.model.progress import SagaProgress, progress_of
 from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
-from amends_coordinator.core.retries.retried_calls import awaits_answer, has_error, is_retried
+from amends_coordinator.core.retries.call_status import awaits_answer, has_error, is_retried
 from amends_coordinator.ledger.claims import CRASH_LOOP_ERROR, ClaimSelector, resuming_write
 from amends_coordinator.ledger.memory.cluster_store import MemoryClusterStore
 from amends_coordinator.ledger.memory.operator_store import MemoryOperatorStore

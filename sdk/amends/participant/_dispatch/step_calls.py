@@ -537,7 +537,7 @@ async def _barrier_verdict(
 
 async def _finish_barrier(result: Verdict | Coroutine[Any, Any, Verdict | None] | None) -> Verdict | None:
     """Await an async barrier's commit or rollback, which a cancellation must not interrupt."""
-    return await run_to_completion(result, name="amends-guard") if isinstance(result, Coroutine) else result
+    return await run_to_completion(result, name="amends-barrier") if isinstance(result, Coroutine) else result
 
 
 def _encode_response(call: Call, step: StepContext | None, returned: object) -> Verdict:

@@ -10,7 +10,7 @@ from sqlalchemy import and_, bindparam, func, or_, select, union_all
 
 from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import Direction, IntentState
-from amends_coordinator.core.retries.retried_calls import LOOKUP_ANSWERS
+from amends_coordinator.core.retries.call_status import LOOKUP_ANSWERS
 from amends_coordinator.ledger.sql import decode, schema
 from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.read.queues import QUEUE_NAME, due_next, is_polling

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from amends._shared.tracing import exception_message
 from amends.participant import _wire as wire
 from amends.participant._dispatch.errors.exception_chains import exception_chain
-from amends.participant._dispatch.errors.library_errors import INSTALLED_PACKAGE
+from amends.participant._dispatch.errors.known_libraries import INSTALLED_PACKAGE
 from amends.participant._dispatch.errors.lost_replies import http_statuses
 from amends.participant._dispatch.errors.rejection_messages import rejection_message
 from amends.participant.errors import NotDone, OutcomeUnknownError, leaves_of

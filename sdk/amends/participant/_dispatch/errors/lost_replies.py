@@ -15,7 +15,7 @@ from amends._client.rpc.transport import NOT_CONNECTED
 from amends._definition.decorators.step_declarations import LOST_REPLY_ERRORS
 from amends._shared.tracing import exception_message
 from amends._support.optional_classes import is_any_of
-from amends.participant._dispatch.errors import library_errors
+from amends.participant._dispatch.errors import known_libraries
 from amends.participant._dispatch.errors.exception_chains import exception_chain, held_exceptions
 from amends.participant.errors import OutcomeUnknownError
 
@@ -49,7 +49,7 @@ def follows_lost_reply(error: BaseException) -> bool:
 def ambiguous_cause(error: BaseException) -> str | None:
     """Name a cause that is a refusal in some programs, and a lost reply in others. It counts as a mistake."""
     chain = exception_chain(error)
-    if statuses := http_statuses(filter(library_errors.is_5xx_a_mistake, chain)):
+    if statuses := http_statuses(filter(known_libraries.is_5xx_a_mistake, chain)):
         return f"HTTP status {max(statuses)}" if max(statuses) >= HTTPStatus.INTERNAL_SERVER_ERROR else None
     if "RESOURCE_EXHAUSTED" in map(_grpc_code, chain):  # A quota is spent, or the response was too large.
         return "gRPC status RESOURCE_EXHAUSTED"
@@ -64,31 +64,31 @@ def unclear_cause(error: BaseException) -> str | None:
     """Name any other exception of a known library that does not prove a refusal. It gets a notice."""
     for link in held_exceptions(error):
         # Google's clients report a gRPC connection that never opened as a 503.
-        status = 0 if _grpc_code(link.__cause__) else library_errors.http_status(link)
+        status = 0 if _grpc_code(link.__cause__) else known_libraries.http_status(link)
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return f"HTTP status {status}"
 
         # A lost reply gets this far only if it is no cause, as in `raise Failed(last_error)` after a loop.
         is_socket_error = type(link) in _SOCKET_ERRORS
-        if is_socket_error or _is_transport_error(link) or library_errors.is_unclear(link):
+        if is_socket_error or _is_transport_error(link) or known_libraries.is_unclear(link):
             return _class_name(link)
     return None
 
 
 def unknown_library_error(error: BaseException, rejects: Collection[type], step_module: str) -> str | None:
     """Name an exception of a library that is not in the table, unless `rejects` names exactly that class."""
-    own_modules = (step_module, *(named.__module__ for named in rejects if not library_errors.is_installed(named)))
-    own_packages = {"__main__", *map(library_errors.package_of, own_modules)}
+    own_modules = (step_module, *(named.__module__ for named in rejects if not known_libraries.is_installed(named)))
+    own_packages = {"__main__", *map(known_libraries.package_of, own_modules)}
 
     for link in held_exceptions(error):
-        is_own = library_errors.package_of(type(link).__module__) in own_packages
-        if not (is_own or type(link) in rejects or library_errors.is_known(link)):
+        is_own = known_libraries.package_of(type(link).__module__) in own_packages
+        if not (is_own or type(link) in rejects or known_libraries.is_known(link)):
             return _class_name(link)
     return None
 
 
 def http_statuses(chain: Iterable[BaseException]) -> list[int]:
-    return [status for status in map(library_errors.http_status, chain) if status]
+    return [status for status in map(known_libraries.http_status, chain) if status]
 
 
 def _is_transport_error(error: Any) -> bool:
@@ -96,7 +96,7 @@ def _is_transport_error(error: Any) -> bool:
     if code == "UNAVAILABLE":
         # Only the text says that no connection was opened. If gRPC changes that text, the outcome is merely unknown.
         return not NOT_CONNECTED.match(error.details() or "")
-    return code in _GRPC_CODES or isinstance(error, OutcomeUnknownError) or library_errors.is_lost_reply(error)
+    return code in _GRPC_CODES or isinstance(error, OutcomeUnknownError) or known_libraries.is_lost_reply(error)
 
 
 def _grpc_code(error: Any) -> str | None:

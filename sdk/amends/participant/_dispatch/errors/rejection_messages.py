@@ -22,7 +22,7 @@ from amends._shared.tracing import exception_message
 from amends._support.optional_classes import is_any_of
 from amends.errors import WrongMessageError
 from amends.participant._dispatch.errors.exception_chains import held_exceptions
-from amends.participant._dispatch.errors.library_errors import is_installed
+from amends.participant._dispatch.errors.known_libraries import is_installed
 
 _REDACTED = "[REDACTED]"
 _MIN_SECRET_LENGTH = 3  # A shorter value would match parts of ordinary words.

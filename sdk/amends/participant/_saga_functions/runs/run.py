@@ -39,7 +39,6 @@ from amends.participant._saga_functions.runs.blocks import Blocks, current_block
 from amends.participant._saga_functions.runs.branches import Branches
 from amends.participant._saga_functions.runs.calls import Calls
 from amends.participant._saga_functions.runs.coordinator import STEP_WAIT_S, Coordinator
-from amends.participant._saga_functions.runs.differences import describe_difference
 from amends.participant._saga_functions.runs.endings import (
     Ending,
     Rejecting,
@@ -50,6 +49,7 @@ from amends.participant._saga_functions.runs.endings import (
 )
 from amends.participant._saga_functions.runs.history import History
 from amends.participant._saga_functions.runs.mistakes import Mistakes
+from amends.participant._saga_functions.runs.request_diff import describe_difference
 from amends.participant._saga_functions.runs.steps import AskedCall, AskedWait
 from amends.participant._saga_functions.runs.waits import Waits
 from amends.v1.saga_definition_pb2 import STEP_KIND_WAIT
