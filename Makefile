@@ -232,7 +232,7 @@ bench-waits: $(VENV)/.ready ## Measure 100,000 sleeping saga functions, and loop
 	@$(RUN)/python -m benchmarks.bench_waits $(ARGS)
 
 .PHONY: bench-outage
-bench-outage: $(VENV)/.ready ## Measure sagas whose vendor is down, and an unrelated saga (12 minutes; ARGS="--cases hang 3000")
+bench-outage: $(VENV)/.ready ## Measure bursts, sagas whose vendor is down, and an unrelated saga (14 minutes; ARGS="--cases hang 3000")
 	@$(RUN)/python -m benchmarks.bench_outage $(ARGS)
 
 .PHONY: bench-status
