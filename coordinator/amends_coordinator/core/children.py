@@ -38,7 +38,7 @@ from amends_coordinator.core.model.states import (
     Resolution,
     SagaState,
 )
-from amends_coordinator.core.retries.budget import backoff_us
+from amends_coordinator.core.retries.backoff import backoff_us
 from amends_coordinator.core.settle import failure_of, schedule_retry
 from amends_coordinator.core.transitions import IntentMove
 

@@ -11,7 +11,7 @@ import pytest
 
 from amends import Retry, RunningSaga, Service, StepGivenUp, TryLater
 from amends.testing import Rehearsal, monotonic, run
-from amends_coordinator.core.retries import budget
+from amends_coordinator.core.retries import backoff
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -175,8 +175,8 @@ def storm(request):
     """Rehearse 1,200 failing orders, which get the longest backoff. In CI, each order counts as 20."""
     scale = request.param
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(budget, "RETRY_STORM_CALLS", budget.RETRY_STORM_CALLS // scale)
-        patch.setattr(budget, "DELAY_PER_FAILING_CALL_US", budget.DELAY_PER_FAILING_CALL_US * scale)
+        patch.setattr(backoff, "RETRY_STORM_CALLS", backoff.RETRY_STORM_CALLS // scale)
+        patch.setattr(backoff, "DELAY_PER_FAILING_CALL_US", backoff.DELAY_PER_FAILING_CALL_US * scale)
         yield rehearse(1_200 // scale, BYSTANDERS)
 
 
@@ -204,7 +204,7 @@ def test_ten_times_the_orders_make_at_most_three_times_the_attempts(storm):
 @pytest.fixture(scope="module")
 def small_crowd():
     """Just enough orders for the longer backoff wait for a result that is ready after half a second."""
-    orders = [f"order {number}" for number in range(budget.RETRY_STORM_CALLS + 5)]
+    orders = [f"order {number}" for number in range(backoff.RETRY_STORM_CALLS + 5)]
     attempts_s.clear()
     ready_s.update(dict.fromkeys([*orders, *SHORT_DELAYS, "race"], 0.5))
 
@@ -236,8 +236,8 @@ def test_call_in_a_small_crowd_wins_its_race_with_a_later_timer(small_crowd):
 
 
 def test_calls_up_to_the_threshold_keep_their_exact_times(storm, monkeypatch):
-    count = budget.RETRY_STORM_CALLS
+    count = backoff.RETRY_STORM_CALLS
     with_rule = rehearse(count, outage_s=15)
-    monkeypatch.setattr(budget, "RETRY_STORM_CALLS", inf)
+    monkeypatch.setattr(backoff, "RETRY_STORM_CALLS", inf)
 
     assert rehearse(count, outage_s=15).orders == with_rule.orders

@@ -40,7 +40,7 @@ from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, IntentState, Outcome, SagaState
 from amends_coordinator.core.operations import command_rules as operate
 from amends_coordinator.core.operations import restore
-from amends_coordinator.core.retries import budget
+from amends_coordinator.core.retries import backoff, budget
 from amends_coordinator.core.transitions import IntentMove
 from tests.verification.model.client_rules import CLIENT_RULES, RESTORE_RULES
 from tests.verification.model.explore.deliveries import DeliveryScenario, explore_deliveries
@@ -67,7 +67,7 @@ NONE = Guarantee.NONE
 @pytest.fixture(autouse=True)
 def _short_outages_count_as_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """An outage in the model lasts only a few ticks."""
-    monkeypatch.setattr(budget, "WAITED_DIVISOR", 1)
+    monkeypatch.setattr(backoff, "WAITED_DIVISOR", 1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,6 @@ from amends_coordinator.core.index.rollback import Calls
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import ACTION, SagaState
-from amends_coordinator.core.retries.budget import time_left_us
 
 if TYPE_CHECKING:
     from amends_coordinator.core.index.outages import Scope, Target, Targets
@@ -84,7 +83,7 @@ def max_queue_wait_us(saga: Saga, call: Intent) -> int | None:
             return None
         if not guards.stalled_is_skipped(saga.plan.failure_policy) or is_stalled(saga.plan, call):
             return None
-    return max(0, time_left_us(call, step.call(call.direction).retry))
+    return max(0, call.time_left_us(step.call(call.direction).retry))
 
 
 def waits_only_for_calls(saga: Saga) -> bool:

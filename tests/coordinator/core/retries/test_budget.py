@@ -15,7 +15,8 @@ from amends_coordinator.core.model.ids import Instant, NodeId, StepName
 from amends_coordinator.core.model.plan import RetryPlan
 from amends_coordinator.core.model.saga import Attempt, Intent
 from amends_coordinator.core.model.states import Direction, Outcome, SagaState
-from amends_coordinator.core.retries.budget import backoff_us, charge, stalled
+from amends_coordinator.core.retries.backoff import backoff_us
+from amends_coordinator.core.retries.budget import charge, stalled
 from tests.support.core.sagas import SECOND, at, retry
 
 pytestmark = pytest.mark.unit

@@ -1,4 +1,4 @@
-"""Counts the failing calls of each method, so that many of them back off sooner. See `budget.retry_plan`."""
+"""Counts the failing calls of each method, so that many of them back off sooner. See `backoff.retry_plan`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from cachetools import TTLCache
 
 from amends_coordinator.core.model.states import Outcome
-from amends_coordinator.core.retries.budget import CONTENTION, DELAY_PER_FAILING_CALL_US, OUTAGE_MAXIMUM_DELAY_US
+from amends_coordinator.core.retries.backoff import CONTENTION, DELAY_PER_FAILING_CALL_US, OUTAGE_MAXIMUM_DELAY_US
 from amends_coordinator.engine.execution.health.silence import got_reply
 
 if TYPE_CHECKING:
