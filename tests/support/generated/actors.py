@@ -265,7 +265,8 @@ async def _send(host, evidence, command):
             evidence.accepted.add("terminate")  # first, because the refused repetition of a lost reply proves nothing
             await host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, **AUDIT))
         case "run_now":
-            await host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, **AUDIT))
+            request = pb.RunSagaNowRequest(saga_id=saga_id, failed_calls_only=command.failed_calls_only, **AUDIT)
+            await host.command("RunSagaNow", request)
         case "hold":
             definition = f"client:{saga.name}" if saga.runs else saga.name
             await host.hold(pb.Hold.SCOPE_DEFINITION, definition, command.duration_s)

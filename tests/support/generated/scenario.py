@@ -214,6 +214,11 @@ class Command:
     at_s: float = 0
     duration_s: float = 1
 
+    @property
+    def failed_calls_only(self):
+        """Only a hold lasts, so "run_now" uses its drawn duration to choose this option."""
+        return self.duration_s > 1
+
 
 @dataclass(frozen=True)
 class Saga:
