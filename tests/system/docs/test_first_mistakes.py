@@ -115,5 +115,5 @@ def test_each_startup_problem_is_reported_and_the_saga_recovers(tickets):
 def test_participant_reports_an_address_that_is_not_a_coordinator(tickets):
     edit(tickets, "theatre.py", '"localhost:7070"', '"localhost:7101", port=7101')
     theatre = tickets.start("python theatre.py")
-    theatre.wait_for("amends coordinator")
-    assert "coordinator=" in theatre.stop()
+    theatre.wait_for("coordinator=")
+    assert "is an amends coordinator" in theatre.stop()
