@@ -28,8 +28,11 @@ from tests.verification.planted.world import WrongData
 REAL_FINDINGS = (f"World.check: {WrongData.__name__}:", f"World.check_all: {WrongData.__name__}:")
 """A stalled run, a broken invariant of the coordinator, or any other exception does not count as a found bug."""
 
-NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, "[changed-request]", LOST_EVENT)
-"""The matrix's own findings and warnings that name a bug. They count like wrong data."""
+NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, LOST_EVENT)
+"""The matrix's own findings that name a bug. They count like wrong data."""
+
+BUG_CODES = (HISTORY_MISMATCH, "changed-request")
+"""The codes of the errors and warnings that name a bug."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +94,7 @@ def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
 
 
 def _names_bug(text: str) -> bool:
-    return text.startswith(REAL_FINDINGS + NAMED_BUGS) or f"[{HISTORY_MISMATCH}]" in text
+    return text.startswith(REAL_FINDINGS + NAMED_BUGS) or any(f"[{code}]" in text for code in BUG_CODES)
 
 
 def _find_false_alarm(results: Iterator[Result]) -> tuple[bool, str, str]:
