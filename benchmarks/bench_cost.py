@@ -3,6 +3,10 @@
 Wall time on a shared machine hides a change of 3%, and a count does not. Counts still vary a little, because timing
 decides how many sagas share a ledger write or a stream message. Each case therefore reports its cheapest round. It
 also reports the statements of a lone saga, which shares no write.
+
+The statements of saga functions with 16 in flight vary by a fifth between runs, so they have no record.
+`lone_statements` is the cheapest of three sagas that run alone, and does not depend on the machine's load. The
+coordinator sweeps only every 60 s and renews its lease every 20 s, so that those statements stay out of the counts.
 """
 
 from __future__ import annotations

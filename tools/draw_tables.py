@@ -14,11 +14,9 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from enum import Enum
 from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
-from typing import TypeVar
 from unittest.mock import Mock
 
 from google.protobuf.empty_pb2 import Empty
@@ -33,7 +31,7 @@ from amends._shared.catalogue import entries
 from amends.testing._matrix.cases import cases_of
 from amends.testing._matrix.injection.catalogue import RESUMED, STOPPED_AT_REPORT, WEBHOOK
 from amends.v1.error_reason_pb2 import ErrorReason
-from amends_coordinator.core.transitions import INTENT_TRANSITIONS, SAGA_TRANSITIONS
+from amends_coordinator.core.transitions import SAGA_TRANSITIONS
 from amends_coordinator.grpc_api.errors import RULES
 from amends_coordinator.grpc_api.server import PUBLIC_SERVICES
 from amends_coordinator.settings import PREFIX, Settings
@@ -46,19 +44,16 @@ from shop.saga import order
 from tools import limit_rows, sdk_index
 
 CHECKOUT = Path(__file__).resolve().parent.parent
-GO_SQL = CHECKOUT / "participants" / "go" / "amends" / "sql"
 SECTION = re.compile(r"<!-- generated: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
 PROTO_COMMENT = re.compile(r"((?:^ *//.*\n)+) *(?:rpc (\w+)\(|(ERROR_REASON_\w+) =)", re.MULTILINE)
 
 # The heading of each group of options that several commands take, with the group's first and last option.
 SHARED_OPTIONS = (
     ("Coordinator address", "--coordinator", "--coordinator"),
+    ("Required reason", "--reason", "--reason"),
     ("Saga filters", "--state", "--lock"),
     ("Dead letter filters", "--saga", "--error-reason"),
 )
-
-State = TypeVar("State", bound=Enum)
-Trigger = TypeVar("Trigger", bound=Enum)
 
 
 def table(titles: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
@@ -180,6 +175,9 @@ def commands() -> str:
     text = re.sub(r"\*\*Usage\*\*:\n\n```console\n\$ (.*)\n```", r"Usage: `\1`", text)
     text = re.sub(r"Usage: `amends [\w -]+ \[OPTIONS\]( COMMAND .*)?`\n", "", text)  # The heading says as much.
     text = re.sub(r"\*\*(Options|Arguments)\*\*:\n\n", "", text)
+    text = re.sub(r"^(\* `[^-]\S*) <\S+>`", r"\1`", text, flags=re.MULTILINE)  # An argument's type says nothing.
+    text = re.sub(r"^(\* `[^-].*)  \[required\]", r"\1", text, flags=re.MULTILINE)  # The usage line shows that.
+    text = re.sub(r"\* `ID`: The (saga|dead letter)'s id\.\n", "", text)
     text = re.sub(r"\n{3,}", "\n\n", text)
     text = re.sub(r"^(\* .*\n)\n(?=\* )", r"\1", text, flags=re.MULTILINE)  # Arguments and options form one list.
     return _with_shared_options(f"#{text.strip()}\n")  # The page has its own title.
@@ -232,12 +230,12 @@ def faults() -> str:
     return table(("Fault", "What happens", "Calls"), rows)
 
 
-def state_diagram(transitions: Mapping[tuple[State, Trigger], State], initial: str) -> str:
+def saga_states() -> str:
     edges = "".join(
         f"    {state.name} --> {target.name}: {re.sub('[:;]', ',', trigger.value)}\n"  # Both end a Mermaid label.
-        for (state, trigger), target in transitions.items()
+        for (state, trigger), target in SAGA_TRANSITIONS.items()
     )
-    return f"```mermaid\nstateDiagram-v2\n    [*] --> {initial}\n{edges}```\n"
+    return f"```mermaid\nstateDiagram-v2\n    [*] --> RUNNING\n{edges}```\n"
 
 
 def barrier_ddl() -> str:
@@ -259,11 +257,6 @@ def _with_comment(line: str, owner: Table) -> str:
     return line if column is None or not column.comment else f"{line}  -- {column.comment}"
 
 
-def barrier_statements() -> str:
-    files = (file for file in sorted(GO_SQL.glob("*.sql")) if file.stem != "tables")
-    return "\n".join(f"`{file.name}`\n\n```sql\n{file.read_text('utf-8')}```\n" for file in files)
-
-
 GENERATORS: Mapping[str, Callable[[], str]] = {
     "methods": methods,
     "reasons": reasons,
@@ -279,10 +272,8 @@ GENERATORS: Mapping[str, Callable[[], str]] = {
     "warnings": warning_entries,
     "metrics": metrics,
     "faults": faults,
-    "saga-states": lambda: state_diagram(SAGA_TRANSITIONS, "RUNNING"),
-    "intent-states": lambda: state_diagram(INTENT_TRANSITIONS, "PENDING"),
+    "saga-states": saga_states,
     "barrier-tables": lambda: f"`tables.sql`\n\n```sql\n{barrier_ddl()}```\n",
-    "barrier-statements": barrier_statements,
 }
 
 

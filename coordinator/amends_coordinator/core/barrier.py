@@ -37,6 +37,14 @@ weakens its guarantee.
     * A lookup found an action whose attempt was cancelled, or cut short by a coordinator crash.
     * The action's instance is unknown, and the compensation is `by_key` or reads the action's response. The instance is
       unknown at a static participant, behind a load balancer, and if an earlier release ran the action.
+
+If the row is in doubt and the compensation succeeds, the first condition that holds decides the result:
+
+* The participant is static, or the current SDK registers it: the rollback is normal.
+* The step's guarantee is the barrier: the saga is unproven, because the handler may have undone nothing.
+* An attempt of the compensation went unanswered: the saga is unproven, because the handler may have run twice.
+* The compensation is `by_key` or reads the action's response: the rollback is normal.
+* Otherwise the saga is unproven, because the coordinator cannot tell whether an older participant has a barrier.
 """
 
 from __future__ import annotations

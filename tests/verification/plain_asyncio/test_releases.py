@@ -1,4 +1,21 @@
-"""Runs the programs under earlier releases too. A program must do in this checkout what it did there."""
+"""Runs the programs under earlier releases too. A program must do in this checkout what it did there.
+
+Most programs are small saga functions or declared sagas with default options. Their calls meet lost requests and
+replies, outages and lagging replicas. Some have a child saga, an abort or a coordinator crash, and some run beside a
+crowd of up to 400 failing sagas. The backoff has no jitter, so a seed always gives the same result. Both runs must
+agree on:
+
+* the saga's state, its failure's reason, `unproven`, and whether it needs an operator;
+* the outcomes that a committed function has seen, and the effects that remain;
+* the states of the crowd;
+* the time at which the saga and the crowd end, within 0.5 s or 5%, whichever is more;
+* the number of `Rehearsal.warnings` and the steps that each names, but not their wording; and
+* the exit status of `amends check --strict`.
+
+A weekly test checks that the seeds of CI find four known breaks between 0.8.0 and 0.9.0. The weekly tier also runs 260
+of the programs for plain asyncio under each of 0.6.0, 0.7.0 and 0.8.0. Each must keep its outcome of 0.8.0. One that
+was right in an earlier release must keep that outcome too, or get a warning.
+"""
 
 import os
 import pickle

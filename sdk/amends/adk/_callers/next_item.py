@@ -2,6 +2,19 @@
 
 A loop that continues midway means its next item. Code that starts from the top means that saga, and has only
 generated or changed a value since. A wrong guess skips an item or pays twice, so an unclear case is refused.
+
+A value is *used* if a stage, `pivot=` or `then=` has read it, an instruction names it, or it is the agent's text to a
+model. The result depends on what the restarted agent has changed:
+
+* No used value: the ended saga is skipped, with `saga_unproven`.
+* A used value, after the agent has stored the next index, or has moved one item into or out of a list: a new saga.
+* A used value, to one that the agent also gave before the last pause: a new saga.
+* A used value in any other way, or before the agent returns to a later agent that has paused: the sequence raises
+  `AmendsError`, and rolls back its open saga. With `resume="rerun"`, a new time, id or plan instead skips the saga,
+  with `saga_unproven`.
+* A used value of an open saga, only in a time or a long id: the saga keeps its first value, with `saga_unproven`. With
+  `resume="rerun"`, that also holds for a fraction or a number of three or more digits.
+* A used value of an open saga in any other way: the saga rolls back.
 """
 
 from __future__ import annotations

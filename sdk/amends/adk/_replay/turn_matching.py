@@ -2,6 +2,17 @@
 
 The custom agent may start from the top or continue midway. If the input that it gives the sub-agent does not show
 which, the turn runs as a rerun, and `Reruns` judges it by the facts that this module collects.
+
+An input that fits no earlier turn starts a new one. In a rerun, an equal request gets its recorded result. The custom
+agent then gets:
+
+* For a skipped turn, the state that the turn wrote, even if the custom agent or another sub-agent writes that key too.
+  It also gets copies of the turn's stored events, without partial events and answered questions. Only the agents above
+  the turn see these copies.
+* For an unfinished turn with `resume="rerun"`, such copies and then the new events.
+* For an unfinished turn with `resume=True`, only the new events, as in plain ADK, because code that continues midway
+  has already used the others.
+* For a rerun with `resume="rerun"`, the turn's new events. Its tools return their results without `already_done`.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ The skipped steps are judged before the session records that their code has fini
 
 Code has left its path if it follows a model's different answer to the same input, skips a step whose result it never
 got, leaves a sub-agent with a step unfinished, or adds a step before it returns to its earlier path.
+
+Running the step's sub-agent again counts even if that agent is not in `sub_agents`. After an `agent_state`, the
+sub-agents start afresh. The turns of a kept sub-agent are judged as with `resume=True`. Only with `resume=True` may the
+code also accept a step by returning to where it stopped, without a new step or a changed state value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,24 @@
-"""Checks one call of `run_graph` against its thread, so that the graph's state and the saga's steps stay in step."""
+"""Checks one call of `run_graph` against its thread, so that the graph's state and the saga's steps stay in step.
+
+A *failed call* crashed, was cancelled or raised before it returned a result. These rules decide what is a repeat:
+
+* The same input or answer is a repeat. Key order and message ids do not count. It passes no breakpoint, and does not
+  apply an answer's `update` again. It is refused if that `update` is new. After a crash between two nodes of a
+  subgraph, it may report `paused`.
+* If a failed call has stopped at a question and has not returned it, an equal answer without an interrupt's id is a
+  repeat, and returns that question. Another such answer is refused.
+* `None` returns `paused` if a failed call may have stopped at a breakpoint, or if `update_state` has led to another
+  node's `interrupt_before`. The next `None` passes the breakpoint.
+* The same call with the `checkpoint_id` that was the latest at its first try is a repeat. Once the graph has left that
+  checkpoint, it passes no further question or breakpoint.
+* The same `Command(update=...)` without an answer is refused if another update or answer came between the two.
+* After retention has purged the saga, the same input reports the outcome. It is refused if the thread's checkpoints are
+  gone too.
+* Of two equal answers or two `None` at once, the second is a repeat.
+
+If one of several questions is answered, and another question's node restarts and no longer asks, that question stays
+pending. If its node fails or hands off instead, the saga rolls back.
+"""
 
 from __future__ import annotations
 

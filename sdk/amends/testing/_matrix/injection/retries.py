@@ -1,4 +1,9 @@
-"""Decides how many retries of a failing call a case may skip, so that a long retry budget adds no cost."""
+"""Decides how many retries of a failing call a case may skip, so that a long retry budget adds no cost.
+
+After ten attempts under a persistent fault, the matrix charges the following attempts to the budget without sending
+them. It sends only the last ones before each limit. A handler that fails by itself gets 100 attempts, and then ever
+fewer.
+"""
 
 from __future__ import annotations
 
