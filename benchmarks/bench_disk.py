@@ -1,6 +1,10 @@
 """`make bench-disk`: the ledger's bytes for each three-step saga, and the write-ahead log (WAL) that one writes.
 
 The same sagas are measured while they run, once they have ended, after their purge and after their deletion.
+
+The benchmark takes 2,000 sagas through these states. It compacts the ledger with `VACUUM INTO` or `VACUUM FULL` before
+each measurement, and subtracts the empty ledger. The WAL and the size without compaction come from 500 more sagas,
+which run one at a time after a checkpoint.
 """
 
 from __future__ import annotations

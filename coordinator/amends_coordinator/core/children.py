@@ -9,6 +9,10 @@ therefore runs at most the first saga's `room` times, which keeps the total with
 
 The `room` of a saga function counts the function and all its descendants. It cannot tell how many children will follow,
 so each gets a smaller share than the one before. A step is refused if the shares would add up to more than the room.
+
+A child that starts under a hold has its timeout from the release, and so do its waits that have no `timeout` of their
+own. Its sleeps and other waits keep running, as do the timeouts of sagas that started before the hold. A child without
+a held call notices the release within a sixtieth of its timeout.
 """
 
 from __future__ import annotations

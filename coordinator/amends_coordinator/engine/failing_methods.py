@@ -1,6 +1,10 @@
 """Decides whether the failed calls of a method are an incident.
 
 The evidence is in the ledger, so every node gives the same answer, also after a restart.
+
+The report's count covers the 10,000 sagas that are due next. It includes those that retry the call, look up its
+outcome, or wait in the call's queue while that queue stands still. It leaves out their parents, held sagas, and sagas
+whose call or lookup polls.
 """
 
 from __future__ import annotations

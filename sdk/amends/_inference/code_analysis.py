@@ -4,6 +4,15 @@ The coordinator cannot run Python. It may store a factory's result only if every
 read a field that came from JSON only if no validator would have changed it. A factory counts as constant only if all
 its code is known to be. A validator is followed through the application's own functions, methods and modules, and
 libraries are trusted not to change the object. `__post_init__` and the setter of a property field count as validators.
+
+The SDK does this even with `built_by`, because a definition's bindings can build the class too. Without it, a
+service builds the JSON if the saga uses an omitted id, or if a binding or condition reads another omitted default that
+is not constant. It also does if the definition reads a single field that still needs a validator, except in these
+cases:
+
+* The field is bound to one of the same Pydantic type, such as `EmailStr`.
+* A Pydantic model's validator only checks the value, and this step or an earlier one always gets the whole value.
+* A dataclass's validator only checks the value.
 """
 
 from __future__ import annotations

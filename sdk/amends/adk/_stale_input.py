@@ -6,6 +6,9 @@ a resume, and the commit is unproven if the code above the sequence has changed 
 
 A placeholder in an `instruction` gets the saga's own value, even if a concurrent saga has replaced that in the session.
 An instruction function reads the session as it is.
+
+A saga that resumes after a later message gets its own id, status, outputs and `state_delta` back. Its steps read
+nothing that a later invocation wrote, except `user:` and `app:` keys. Ordinary tools read the current state.
 """
 
 from __future__ import annotations

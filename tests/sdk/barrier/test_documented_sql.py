@@ -1,7 +1,8 @@
-"""Runs the SQL in docs/reference/barrier-protocol.md on a real PostgreSQL."""
+"""Runs the SQL that docs/reference/barrier-protocol.md names on a real PostgreSQL."""
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -15,7 +16,9 @@ from tests.support.waiting import eventually_blocking
 
 pytestmark = pytest.mark.slow
 
-SQL = named_files(DOCS / "reference" / "barrier-protocol.md")
+PAGE = DOCS / "reference" / "barrier-protocol.md"
+FOLDER = CHECKOUT / "participants" / "go" / "amends" / "sql"
+SQL = {file.name: file.read_text("utf-8") for file in FOLDER.glob("*.sql")}
 WAITING = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 NOW = datetime.now(UTC)
@@ -64,8 +67,8 @@ def _database(postgres_database: str) -> Database:
 
 
 def test_page_and_go_participant_have_the_same_sql() -> None:
-    folder = CHECKOUT / "participants" / "go" / "amends" / "sql"
-    assert {file.name: file.read_text("utf-8") for file in folder.glob("*.sql")} == SQL
+    assert named_files(PAGE) == {"tables.sql": SQL["tables.sql"]}
+    assert set(re.findall(r"`(\w+\.sql)`", PAGE.read_text("utf-8"))) == set(SQL)
 
 
 def test_concurrent_duplicates_run_once(database: Database) -> None:

@@ -7,6 +7,11 @@ A default budget also lasts for `RetryPlan.minimum_attempts`, unless an optional
 
 Unsent time is counted apart. It never parks a call or rolls a saga back, but it limits how long a call can keep other
 work waiting: see `stalled`. A wait for a slot counts only from the participant's last reply to any saga.
+
+To reach its minimum of attempts, a call whose first attempt uses up the budget gets two thirds of it back, and one
+third after its second. A poll gets nothing back, because its budget is its timeout. A best-effort step, a `try_call` or
+a step in a savepoint gets no such attempt if its `timeout` is over half of the saga's remaining time. A step with
+nothing to undo also stops once an attempt has taken over a tenth of that time.
 """
 
 from __future__ import annotations

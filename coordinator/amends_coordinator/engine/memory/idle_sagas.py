@@ -8,6 +8,8 @@ needs no write.
 
 The saga that has been idle longest leaves early if other sagas need its memory, or if idle sagas exceed a quarter of
 `AMENDS_MAX_RUNNING_SAGAS`.
+
+Any idle saga leaves after 5 s without a request or a call.
 """
 
 from __future__ import annotations

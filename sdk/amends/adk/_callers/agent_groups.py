@@ -2,6 +2,8 @@
 
 A *turn* is one run of such a group. After a restart, a group that had ended starts a new turn. An unfinished one
 continues where it stopped, whatever item the custom agent has given it, and so may skip the sequence.
+
+If no input shows that a group has done so, the sequence skips an ended saga and sets `saga_unproven`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 ADK gives each run of that call a new session. The sagas are therefore numbered by the call, so that the coordinator
 shows what an earlier run has done.
+
+If the earlier run's saga is open or has rolled back, the new run starts another once the rollback has ended. If it has
+committed, has a failed compensation, or may have started `after_rollback`, the new run reports that outcome and runs no
+agent. Stages in `sub_agents` then get their `output_key` back, and other outputs are `None`. `saga_after_error` says
+that the `after_` agents may not have finished.
 """
 
 from __future__ import annotations

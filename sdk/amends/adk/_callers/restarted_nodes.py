@@ -2,6 +2,9 @@
 
 ADK starts a single-turn agent with an input event that it does not store. After a crash or on a retry, that event hides
 the agent's earlier calls from its model. The retry of a function node runs its children again, under new paths.
+
+If a crash or a pause interrupts a tool's call, ADK replays the call, and the saga continues. If a restarted node or
+single-turn agent has forgotten its call, an equal new call gets the forgotten call's saga.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Without `resume="rerun"`, a changed number or list may be the position of a loop above the sequence. Among equal sagas,
 that position selects the open one, which is then unproven. If the position does not advance afterwards, the sequence
 raises instead of starting another saga.
+
+If a custom agent's input does not tell its sagas apart, the sequence takes them in order. Without `resume="rerun"`, it
+sets `saga_unproven`, and rolls back if a finished stage now builds another request. A restart also rolls the open saga
+back if the loop had removed its item from a list in the state beforehand, and now gives the next one. An open saga that
+the custom agent never reaches again rolls back at its idle timeout, and `saga_status` stays `running`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ keeps the first write of a note. So each run bids for the next turn number, and 
 The notes are kept with the checkpoint of the saga's input. Until that exists, starts bid for turns on a
 `StartCheckpoint` instead. The winner writes the input checkpoint, which is its bid for turn 0, and the other starts
 then wait for that turn. If a run stalls and loses its lease, the `Records` still prevent a false commit.
+
+A start also runs without the lease if the checkpointer fails to store it. The saga then commits the work of one call,
+or rolls back, even if both calls have the same input. One call may report `paused` while the other ends the saga.
 """
 
 from __future__ import annotations

@@ -7,6 +7,16 @@ If the coordinator no longer knows a saga, it counts as rolled back unless its c
 such a saga counts as undone, and so does every step of a rollback that has not finished. An undone step that another
 client added counts as requested right after the input. If the failed saga's first checkpoint was deleted, the fork is
 empty. A fork's metadata has the id of the saga that rolled back.
+
+The fork treats the writes that came after its state as follows:
+
+* It drops the updates of the failed saga's nodes, tools and subgraphs. The earlier value may be an older order's.
+* It keeps an `update_state` or a `Command(update=...)` for a key of the root graph without a reducer, unless `as_node`
+  names the node of a waiting `Send`.
+* It drops such an edit for a key with a reducer, or for a subgraph, because the edited value includes undone work.
+* It keeps the input and the changes of a turn with `graph.ainvoke`. A key or dict entry that still has the undone value
+  gets the earlier one, and a list loses its undone items. Undone work stays in a `DeltaChannel`, and in a value that
+  the turn has changed in another way than by appending to a list or updating a dict.
 """
 
 from __future__ import annotations

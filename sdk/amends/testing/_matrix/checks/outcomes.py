@@ -2,6 +2,17 @@
 
 A transient fault costs time and attempts. It may therefore exhaust a timeout or a retry limit, wherever the user has
 set one, and the rollback is then correct. The rollback is wrong if a handler cannot recover from the fault.
+
+These rules cover the rarer situations:
+
+* If an attempt fails by itself, or the saga needs an operator without any fault, the case demands the usual outcome. A
+  fault that follows the work waits for an attempt that the handler answers.
+* If a later step cannot use a response after a transient fault, the case fails.
+* If a lookup finds nothing although its action has succeeded, the case fails if the lookup got an injected error and
+  did not repeat that call. Otherwise the matrix warns, because a lookup may lag.
+* If a program gets an injected rejection, it may commit or roll back.
+* If an unsealed rejection leaves an action's outcome unknown, the matrix resolves the dead letter as `DID_NOT_HAPPEN`,
+  and `check` verifies that.
 """
 
 from __future__ import annotations

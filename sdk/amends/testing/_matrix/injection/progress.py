@@ -1,4 +1,8 @@
-"""Lets an early webhook event come again after each reply of a step, and in the middle of one."""
+"""Lets an early webhook event come again after each reply of a step, and in the middle of one.
+
+For that, a step pauses after each failure point. It cannot pause at a sync call inside an `async def`, or if its
+SQLAlchemy sessions share one connection, as on in-memory SQLite.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Derives the cases of a saga function from the `Trace` of one run of its saga."""
+"""Derives the cases of a saga function from the `Trace` of one run of its saga.
+
+A compensation gets its faults where a savepoint is undone or the function calls `compensate`, or else in a rollback.
+Past the point of no return there is no rollback, so the matrix loses the step's replies until it is compensated alone.
+Those cases are skipped if the step is parked instead, or if its lookup finds it.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,9 @@ Four rules bound the number of cases:
 * A method that already has every fault gets only those that its handler can tell apart.
 * A step in a saga function's loop gets cases in `MAX_ITERATIONS` iterations. Paths still lead through the others.
 * `MAX_REJECTIONS` and `MAX_COMBINATIONS` limit the search. The reports say when either leaves out a path.
+
+Steps count as iterations if they call the same methods, and their names differ only in numbers. Iterations that succeed
+are counted apart from those that are rejected or time out.
 """
 
 from __future__ import annotations
