@@ -126,6 +126,8 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
                 yield ResolveDeadLetter(at=NOW, letter=letter.id, resolution=resolution, actor=ACTOR, response=response)
         if scenario.resolves:
             yield RunNow(at=NOW)
+    if scenario.retries_now:
+        yield RunNow(at=NOW, failed_calls_only=True)
     yield from _signals(saga, scenario)
     if scenario.terminate:
         yield Terminate(at=NOW, reason="")

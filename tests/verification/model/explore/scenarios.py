@@ -154,6 +154,20 @@ def _environment() -> list[Scenario]:
     ]
 
 
+def _retries_now() -> list[Scenario]:
+    """An operator renews the budget of a failing call, under each limit that could end its retries."""
+    base = replace(PLAIN, retries_now=True, rounds=2, refusals=2, crashes=False, timeouts=False)
+    key = replace(base, guarantee=Guarantee.KEY, lookup=False)
+    return [
+        *(replace(base, shape=shape) for shape in KINDS_ALONE),
+        *(replace(key, shape=shape, outages=True) for shape in ("R~", "L", "C-P")),
+        replace(key, shape="C", attempts=2, rounds=3),
+        replace(key, shape="C", at_most_once=True, crashes=True),
+        replace(key, shape="P", window=True, late=True),
+        replace(key, shape="C", lookup=True, settle=True, aborts=False),
+    ]
+
+
 def _flow() -> list[Scenario]:
     """Conditions, fan-out, best-effort and undo-only steps, signals and polling."""
     base = replace(PLAIN, lookup=False)
@@ -419,7 +433,7 @@ TIMERS = (*_timers(), *_sleeps_from_data())
 FLOW = (*_flow(), *TIMERS)
 BARRIERS = (*_barriers(), *_midway(), *_replays(), *_old_rows())
 EVERYTHING = (*FLOW, *BARRIERS, *_restores(), *_environment(), *_alone(), *_chains(), *_branches(), *_arbitrary())
-EVERYTHING += (*_queues(), *_locks(), *_resources(), *_reads())
+EVERYTHING += (*_queues(), *_locks(), *_resources(), *_reads(), *_retries_now())
 _FLOW = frozenset(FLOW)
 _BARRIERS = frozenset(BARRIERS)
 

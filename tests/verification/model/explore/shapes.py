@@ -83,6 +83,7 @@ class Scenario:
         aborts, timeouts, crashes: These events may happen.
         driver_fails: The coordinator fails on the saga repeatedly.
         operator, resolves, terminate: An operator retries dead letters, also resolves them, or terminates the saga.
+        retries_now: An operator retries the failed calls at once, each with a fresh budget.
         outages, wiring, soft_aborts: Calls cannot be sent, methods are missing, or a response requests an abort.
         try_later: Participants answer that a call did not start.
         long_delays: Participants request a delay beyond `maximum_delay` and the budget, and the calls allow it.
@@ -137,6 +138,7 @@ class Scenario:
     operator: bool = False
     resolves: bool = True
     terminate: bool = False
+    retries_now: bool = False
     outages: bool = True
     wiring: bool = False
     try_later: bool = False
