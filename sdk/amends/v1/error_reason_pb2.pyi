@@ -71,8 +71,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Resolve the dead letter instead.
     """
     ERROR_REASON_RETRY_OUT_OF_ORDER: _ErrorReason.ValueType  # 17
-    """FAILED_PRECONDITION: Dead letters of later steps must be settled first. Example: `authorize` cannot be voided until
-    the later step `ship` is undone.
+    """FAILED_PRECONDITION: Another step's call must be settled first, or a long step is still stopping. Example:
+    `authorize` cannot be voided until the later step `ship` is undone.
     """
     ERROR_REASON_KEY_EXPIRED: _ErrorReason.ValueType  # 18
     """FAILED_PRECONDITION: The `idempotency_window` has passed, so a retry could apply the effect twice. Resolve the dead
@@ -212,8 +212,8 @@ ERROR_REASON_NOTHING_TO_REPEAT: ErrorReason.ValueType  # 16
 Resolve the dead letter instead.
 """
 ERROR_REASON_RETRY_OUT_OF_ORDER: ErrorReason.ValueType  # 17
-"""FAILED_PRECONDITION: Dead letters of later steps must be settled first. Example: `authorize` cannot be voided until
-the later step `ship` is undone.
+"""FAILED_PRECONDITION: Another step's call must be settled first, or a long step is still stopping. Example:
+`authorize` cannot be voided until the later step `ship` is undone.
 """
 ERROR_REASON_KEY_EXPIRED: ErrorReason.ValueType  # 18
 """FAILED_PRECONDITION: The `idempotency_window` has passed, so a retry could apply the effect twice. Resolve the dead
