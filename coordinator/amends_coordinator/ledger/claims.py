@@ -41,10 +41,6 @@ class Skip(StrEnum):
     """The saga is above `ClaimQuota.largest_bytes`, so another claim would skip it too."""
 
 
-_NO_ROOM = Skip.NO_ROOM
-_OVERSIZED = Skip.OVERSIZED
-
-
 class ClaimSelector:
     """Accepts offered sagas in order, up to `limit` and within `room`. Sagas in `held` are skipped."""
 
@@ -84,13 +80,13 @@ class ClaimSelector:
 
     def result(self, sagas: Iterable[StoredSaga]) -> Claimed:
         """Return the claim of the picked sagas that could be loaded."""
-        lacked_room = _NO_ROOM in self.skips
+        lacked_room = Skip.NO_ROOM in self.skips
         has_more = self.wanted <= 0 or (lacked_room and self._large_bytes < self._room.large_bytes)
         return Claimed(
             sagas,
             has_more=has_more,
             skipped_large=lacked_room,
-            skipped_oversized=_OVERSIZED in self.skips,
+            skipped_oversized=Skip.OVERSIZED in self.skips,
             locks_pending=self.locks_pending,
         )
 
@@ -103,10 +99,10 @@ class ClaimSelector:
         if size_bytes <= LARGE_BYTES:
             self._small_bytes += size_bytes
         elif not self.takes_large:
-            self.skips.add(_NO_ROOM)
+            self.skips.add(Skip.NO_ROOM)
             return False
         elif size_bytes > self._room.largest_bytes:
-            self.skips.add(_OVERSIZED)
+            self.skips.add(Skip.OVERSIZED)
             return False
         else:
             self._large_bytes += size_bytes
