@@ -13,7 +13,7 @@ from opentelemetry.metrics import CallbackOptions, Observation
 
 from amends_coordinator.core.client_driven import IDLE_TIMEOUT
 from amends_coordinator.core.decide import TIMED_OUT
-from amends_coordinator.core.explanations.given_up import FUNCTION_GAVE_UP_CODE
+from amends_coordinator.core.explanations.given_up import FAULTS, FUNCTION_GAVE_UP_CODE
 from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.saga import BENIGN_OUTCOMES
@@ -54,7 +54,6 @@ OUTCOMES = {
 
 TIMEOUT_REASONS = {TIMED_OUT: "saga_timeout", IDLE_TIMEOUT: "idle_timeout", LOCK_TIMED_OUT: "lock_timeout"}
 CALL_FAILED = "call_failed"
-_FAULTS = frozenset({Outcome.UNKNOWN, Outcome.NOT_SENT, Outcome.WIRING_FAULT})
 
 
 class Label:
@@ -225,7 +224,7 @@ def _give_up_reason(saga: Saga) -> str:
     action = saga.intent(failure.step, Direction.ACTION)
     if action is None or action.by_client:
         return ""
-    failed = not action.attempts or action.attempts[-1].outcome in _FAULTS or failure.reason == "POLL_TIMED_OUT"
+    failed = not action.attempts or action.attempts[-1].outcome in FAULTS or failure.reason == "POLL_TIMED_OUT"
     return CALL_FAILED if failed else ""
 
 

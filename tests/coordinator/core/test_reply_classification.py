@@ -7,7 +7,6 @@ import pytest
 
 from amends._shared import headers
 from amends_coordinator.core.model.answer import (
-    CHECKED_TRAILER,
     EXECUTED_TRAILER,
     SEALED_TRAILER,
     classify,
@@ -78,5 +77,5 @@ def test_unrecognised_or_missing_code_is_unknown(code: str) -> None:
 
 
 def test_core_names_its_trailers_as_the_sdk_does():
-    shared = (headers.EXECUTED, headers.SEALED, headers.ROW_CHECKED)
-    assert shared == (EXECUTED_TRAILER, SEALED_TRAILER, CHECKED_TRAILER)
+    assert EXECUTED_TRAILER == headers.EXECUTED
+    assert SEALED_TRAILER == headers.SEALED
