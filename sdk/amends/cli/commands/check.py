@@ -38,7 +38,7 @@ from amends.errors import CoordinatorError, DefinitionError
 from amends.participant._code_check import CHECK_TIMEOUT_S, add_declared_sagas, finding_lines
 from amends.participant._dispatch.services import descriptors_of, saga_functions_of
 from amends.participant._dry_import import dry_import
-from amends.participant._saga_functions.replay import CANCELS_PENDING_STEP
+from amends.participant._saga_functions.offline_replay import CANCELS_PENDING_STEP
 from amends.v1.registry_service_pb2 import Incompatibility, ListIncompatibilitiesRequest
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 

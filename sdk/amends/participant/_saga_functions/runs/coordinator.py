@@ -1,4 +1,4 @@
-"""What a run needs of its coordinator. A worker sends requests, and `replay` sends none."""
+"""What a run needs of its coordinator. A worker sends requests, and `offline_replay` sends none."""
 
 from __future__ import annotations
 
