@@ -24,7 +24,7 @@ import httpx
 
 from amends._support.failure_points import reach, suspend_if_interleaved
 from amends.http._failures import InjectedError, point_of
-from amends.http._libraries import classes, library_of
+from amends.http._httpx_fork import classes, library_of
 
 ERROR_BODY_LIMIT_BYTES = 1 << 20
 """How much is read of a response that is not 2xx. Its status counts even if its body never ends."""

@@ -24,7 +24,7 @@ import httpx
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.steps import GONE_IN_ACTION, HTTP_202
 from amends.http._exchange import StoppedError
-from amends.http._libraries import classes, library_of
+from amends.http._httpx_fork import classes, library_of
 from amends.participant.context import Direction
 from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, TryLater, WiringFault
 

@@ -17,7 +17,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from amends._client.client_driven.effect import watch_of
 from amends._shared.headers import ACTION_KEY_AGE, KEY_AGE, UNKNOWN_ATTEMPTS
 from amends.http import _exchange
-from amends.http._libraries import AsyncClientLike, ClientLike, classes, library_of
+from amends.http._httpx_fork import AsyncClientLike, ClientLike, classes, library_of
 from amends.http._options import (
     DEADLINE_HEADER,
     HTTPX_OPTIONS,
