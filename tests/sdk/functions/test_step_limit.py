@@ -4,7 +4,7 @@ import pytest
 
 from amends import Committed, RunningSaga, SyncRunningSaga
 from amends._shared import saga_functions
-from amends.participant._saga_functions.runs import run
+from amends.participant._saga_functions.runs import replaying_run
 from amends_coordinator.core.model import client
 from tests.sdk.functions.shop import MINUTE, Item, at
 from tests.support.virtual_time import on_virtual_time
@@ -21,7 +21,7 @@ def test_sdk_knows_the_limit_of_the_coordinator():
 @pytest.mark.parametrize(("turns", "warning_count"), [(2, 0), (3, 1), (5, 1)])
 @on_virtual_time
 async def test_calls_and_sleeps_of_all_runs_cause_one_warning(shop, monkeypatch, turns, warning_count):
-    monkeypatch.setattr(run, "MAX_STEPS", 12)
+    monkeypatch.setattr(replaying_run, "MAX_STEPS", 12)
 
     @shop.saga()
     def flow(saga: SyncRunningSaga, item: Item) -> None:
@@ -37,7 +37,7 @@ async def test_calls_and_sleeps_of_all_runs_cause_one_warning(shop, monkeypatch,
 @pytest.mark.parametrize("half", [10, pytest.param(1_000, marks=pytest.mark.exhaustive)])
 @on_virtual_time
 async def test_run_that_is_never_suspended_logs_the_warning_in_time(shop, caplog, monkeypatch, half):
-    monkeypatch.setattr(run, "MAX_STEPS", 2 * half)
+    monkeypatch.setattr(replaying_run, "MAX_STEPS", 2 * half)
 
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:

@@ -15,7 +15,7 @@ import pytest
 from amends import RunningSaga, current_step
 from amends.participant._saga_functions.api import savepoints
 from amends.participant._saga_functions.runs import blocks
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._saga_functions.runs.steps import AskedWait
 from amends_coordinator.core import guards
 from amends_coordinator.core.explanations import given_up

@@ -18,7 +18,7 @@ from amends.participant._saga_functions.api.blocking import FunctionThread, Sync
 from amends.participant._saga_functions.api.misuse import failing
 from amends.participant._saga_functions.api.running_saga import RunningSaga
 from amends.participant._saga_functions.runs.endings import UNUSED_CALL, refused
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.v1.saga_service_pb2 import EndRunRequest
 
 

@@ -14,7 +14,7 @@ from amends._definition.decorators.saga_functions import SagaFunction
 from amends.participant._saga_functions.invocation import invoke
 from amends.participant._saga_functions.runs.coordinator import StepRequest
 from amends.participant._saga_functions.runs.endings import refused
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._saga_functions.runs.steps import AskedCall
 from amends.v1.saga_definition_pb2 import STEP_KIND_PIVOT, STEP_KIND_RETRIABLE
 from amends.v1.saga_pb2 import Failure

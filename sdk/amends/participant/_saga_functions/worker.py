@@ -36,7 +36,7 @@ from amends.participant._saga_functions.invocation import invoke
 from amends.participant._saga_functions.runs.coordinator import NO_WAIT_S, STEP_WAIT_S, HandOverError, StepRequest
 from amends.participant._saga_functions.runs.endings import refused
 from amends.participant._saga_functions.runs.mistakes import AFFECT_MONEY
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._wire import log
 from amends.participant.context import StepContext
 from amends.v1.saga_service_pb2 import (

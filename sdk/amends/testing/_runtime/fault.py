@@ -11,7 +11,7 @@ from amends.participant.context import Direction, StepKind
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from amends.participant._saga_functions.runs.run import Run
+    from amends.participant._saga_functions.runs.replaying_run import Run
     from amends_coordinator.rehearsal import Answer
 
 T = TypeVar("T")

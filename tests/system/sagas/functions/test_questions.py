@@ -96,7 +96,7 @@ async def test_merged_signals_need_no_read_of_the_other_rows(tmp_path, monkeypat
 
     is_live = asyncio.Event()
     monkeypatch.setattr(Inbox, "receive", stay_alive)
-    monkeypatch.setattr("amends.participant._saga_functions.runs.run.RUN_IDLE_TIMEOUT_S", 400)
+    monkeypatch.setattr("amends.participant._saga_functions.runs.replaying_run.RUN_IDLE_TIMEOUT_S", 400)
     async with in_process_coordinator(tmp_path) as node, box_office(node.address):
         handle = await node.client.start(sell(), saga_id="s")
         await is_live.wait()

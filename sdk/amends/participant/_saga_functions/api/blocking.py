@@ -31,7 +31,7 @@ from amends.participant._saga_functions.api.misuse import check_arguments, faili
 from amends.participant._saga_functions.api.running_saga import Res, RunMembers, RunningSaga
 from amends.participant._saga_functions.api.savepoints import Savepoint
 from amends.participant._saga_functions.runs.branches import current_branches
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 
 if TYPE_CHECKING:
     from amends._definition.decorators.decorator_types import StatusValue

@@ -23,7 +23,7 @@ from amends._definition.signals import EventUses, Received, Signal
 from amends._shared.catalogue.entries.functions import COMPARED_EVENT
 from amends._shared.saga_functions import REPLY_INFIX, signal_of, wait_step
 from amends.errors import DefinitionError
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._saga_functions.runs.steps import LONG_RETRY, AskedReply, AskedWait
 from amends.v1.saga_service_pb2 import HistoryStep
 

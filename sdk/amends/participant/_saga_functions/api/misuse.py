@@ -15,7 +15,7 @@ from amends._definition.calls.unused_calls import note_used
 from amends._definition.declared.step_names import default_name
 from amends.errors import DefinitionError, StepFailed
 from amends.participant._saga_functions.runs.endings import refused
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 
 AsyncMethod = TypeVar("AsyncMethod", bound=Callable[..., Coroutine[Any, Any, Any]])
 

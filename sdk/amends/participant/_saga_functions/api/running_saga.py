@@ -46,7 +46,7 @@ from amends.participant._saga_functions.api.misuse import failing, refuse_keywor
 from amends.participant._saga_functions.api.savepoints import Savepoint, compensate_each, succeeded_of
 from amends.participant._saga_functions.runs.blocks import current_blocks, require_in_current_block
 from amends.participant._saga_functions.runs.branches import current_branches
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._saga_functions.runs.steps import AskedCall, AskedWait
 from amends.participant._wire import cut_utf8
 from amends.v1.saga_service_pb2 import Patch

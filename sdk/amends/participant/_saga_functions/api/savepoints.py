@@ -20,7 +20,7 @@ from amends.participant._saga_functions.api.misuse import failing, step_method
 from amends.participant._saga_functions.runs.blocks import Block, current_blocks, require_in_current_block
 from amends.participant._saga_functions.runs.branches import current_scopes
 from amends.participant._saga_functions.runs.endings import raised, rejection_in
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._saga_functions.runs.steps import AskedCall, AskedCompensation
 from amends.v1.saga_definition_pb2 import STEP_KIND_COMPENSATABLE
 

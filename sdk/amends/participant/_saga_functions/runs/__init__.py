@@ -1,1 +1,1 @@
-"""One run of a saga function, which replays the recorded steps and sends the new ones. `run` has the rules."""
+"""One run of a saga function, which replays the recorded steps and sends new ones. `replaying_run` has the rules."""

@@ -8,7 +8,7 @@ from amends._client.client_driven.step_requests import Fragment, StepRequests
 from amends._definition.declared.steps import Step, StepKind, StepOptions
 from amends._definition.references import Scope
 from amends._shared.saga_functions import COMPENSATION_SUFFIX, LAUNCH_STEP, signal_of
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.participant._saga_functions.runs.steps import AskedCompensation, AskedReply, AskedWait
 from amends.testing._matrix.injection.faults import (
     ACTION,

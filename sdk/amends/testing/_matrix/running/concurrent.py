@@ -24,7 +24,7 @@ from amends._definition.parameters import NO_INPUT
 from amends._definition.saga import Saga, has_locks
 from amends._shared.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
-from amends.participant._saga_functions.runs.run import Run
+from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.testing._matrix.cases import COMMITTED, EITHER, NO_FAULT, AnySaga, Cases, FaultCase, InjectorFactory
 from amends.testing._matrix.checks.family import known_signals
 from amends.testing._matrix.injection.faults import COMPENSATION

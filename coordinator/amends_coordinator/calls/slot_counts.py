@@ -1,4 +1,4 @@
-"""Counts the calls that hold a slot at each instance, and keeps them within its declared capacity."""
+"""Counts the calls that hold a slot at each instance. A node uses the subclass in `shared_capacity`."""
 
 from __future__ import annotations
 
