@@ -71,6 +71,33 @@ def test_step_that_never_reports_is_cancelled_and_gets_a_heartbeat_to_stop():
     )
 
 
+def test_rejected_retry_does_not_hide_that_a_silent_handler_may_still_run():
+    """S4: the retry is refused, perhaps because the first handler still holds a lock."""
+    play(
+        restore_saga(),
+        """
+        start
+          call restore action #1
+        restore DEADLINE_EXCEEDED reason=AMENDS_SILENT reported
+          restore action waits until 2s
+        wake
+          call restore action #2
+        restore FAILED_PRECONDITION
+          restore action waits until 5s
+        abort
+          accepted
+        wake
+          restore action UNKNOWN
+          saga COMPENSATING
+          call restore compensation #1
+        restore compensation OK
+          restore compensation SUCCEEDED
+          saga COMPENSATED
+          unproven: HANDLER_STOPPED of restore, NO_OTHER_OWNER of restore
+        """,
+    )
+
+
 def test_only_an_attempt_that_does_not_advance_spends_the_budget():
     """S2, S12: each retry follows a heartbeat of 10 s and a backoff of 1 s."""
     play(

@@ -123,17 +123,19 @@ def mark_checked(saga: Saga, command: MarkChecked) -> Decision:
     return Decision(replace(saga, links=links), Records(), (), changed=True)
 
 
-def assumption_of_undo(step: StepPlan, action: Intent, *, is_compensated: bool = True) -> Assumption:
+def assumptions_of_undo(step: StepPlan, action: Intent, *, is_compensated: bool = True) -> list[Assumption]:
     """Return what a rollback assumes about an action that is still unsettled."""
+    assumptions = [Assumption.HANDLER_STOPPED] if guards.may_still_run(step, action) else []
     if is_compensated and guards.may_have_met_conflict(step, action):
-        return Assumption.NO_OTHER_OWNER
-    if guards.may_still_run(step, action):
-        return Assumption.HANDLER_STOPPED
+        assumptions.append(Assumption.NO_OTHER_OWNER)
+    if assumptions:
+        return assumptions
+
     if not is_compensated:
-        return Assumption.NO_LATE_ACTION
+        return [Assumption.NO_LATE_ACTION]
     if action.state is IntentState.SUCCEEDED:
-        return Assumption.OWN_RESOURCE_REMOVED
-    return Assumption.UNKNOWN_ACTION_UNDONE
+        return [Assumption.OWN_RESOURCE_REMOVED]
+    return [Assumption.UNKNOWN_ACTION_UNDONE]
 
 
 def explain_assumptions(saga: Saga) -> list[Explanation]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.client_driven import plan_of
-from amends_coordinator.core.explanations.assumptions import assumption_of_undo
+from amends_coordinator.core.explanations.assumptions import assumptions_of_undo
 from amends_coordinator.core.functions.launches import change_state, state_of
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
 from amends_coordinator.core.settle import action_of, new_intent, schedule_retry
@@ -38,7 +38,8 @@ def settle(draft: Draft, step: StepPlan) -> None:
         compensate_alone(draft, step)
     elif guards.is_undone(compensation):
         if guards.rests_on_assumption(step, action):
-            draft.assume(assumption_of_undo(step, action), step.name)
+            for assumption in assumptions_of_undo(step, action):
+                draft.assume(assumption, step.name)
         draft.move(action, IntentMove.REJECT)
 
 
@@ -46,7 +47,8 @@ def compensate_alone(draft: Draft, step: StepPlan) -> None:
     """Make a compensation due. A command may get here, and commands announce no calls."""
     action = action_of(draft, step)
     if action.state is IntentState.SUCCEEDED and guards.rests_on_assumption(step, action):
-        draft.assume(assumption_of_undo(step, action), step.name)
+        for assumption in assumptions_of_undo(step, action):
+            draft.assume(assumption, step.name)
     schedule_retry(draft, new_intent(draft, step, Direction.COMPENSATION), 0)
 
 
