@@ -45,8 +45,9 @@ class DescriptorConflictError(RegistryError):
     def __init__(self, contradictions: list[str]) -> None:
         listed = "; ".join(contradictions)
         super().__init__(
-            f"{listed}; if the type is a vendor's, install the package that matches its server, or let your steps and"
-            " sagas take and return your own classes. Otherwise make the change wire-compatible, or rename the package"
+            f"{listed}; if the type is a vendor's, install the package that matches its server, or, only if no saga"
+            " sends or reads the differing field, let your steps and sagas take and return your own classes. If the"
+            " type is yours, make the change wire-compatible, or rename the package"
         )
         self.contradictions = tuple(contradictions)
 

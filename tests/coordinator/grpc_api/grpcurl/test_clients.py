@@ -149,8 +149,8 @@ async def test_descriptor_conflict_is_explained(grpcurl: Path, tmp_path: Path) -
         assert (
             "Message: 'team_1.v1.WorkRequest' is incompatible with participant 'team-1': "
             "'of_1' has number 99 here and 1 there; if the type is a vendor's, install the package that matches its "
-            "server, or let your steps and sagas take and return your own classes. "
-            "Otherwise make the change wire-compatible, or rename the package\n"
+            "server, or, only if no saga sends or reads the differing field, let your steps and sagas take and return "
+            "your own classes. If the type is yours, make the change wire-compatible, or rename the package\n"
         ) in output
         assert "DESCRIPTOR_CONFLICT" in output
 
