@@ -13,6 +13,7 @@ from cloud_pb2 import Bucket
 from cloud_pb2_grpc import CloudServicer, add_CloudServicer_to_server
 from google.longrunning.operations_pb2 import Operation
 from google.rpc.code_pb2 import Code
+from google.rpc.error_details_pb2 import ErrorInfo
 
 from amends import Rejected, RunningSaga, Service
 from amends.testing import Rehearsal, run
@@ -21,6 +22,7 @@ recipes = Service("cloud.Recipes", barrier=False)
 OPERATION_ERRORS = {
     "create/create-fails": Code.FAILED_PRECONDITION,
     "create/fails-at-once": Code.FAILED_PRECONDITION,
+    "create/own-reason": Code.ABORTED,
     "create/preempted": Code.ABORTED,
     "create/taken-late": Code.ALREADY_EXISTS,
     "delete/delete-fails": Code.FAILED_PRECONDITION,
@@ -99,7 +101,10 @@ class Cloud(CloudServicer):
             self.resources[disk] = disk
         if verb == "delete" and code in (Code.OK, Code.NOT_FOUND):
             self.resources.pop(disk)
-        return Operation(done=True, error={"code": code} if code else None)
+        operation = Operation(done=True, error={"code": code} if code else None)
+        if disk == "own-reason":  # AIP-193 gives every error a reason, which hides its code from the saga.
+            operation.error.details.add().Pack(ErrorInfo(reason="BACKEND_ERROR"))
+        return operation
 
 
 @recipes.saga(timeout=timedelta(hours=2))

@@ -66,6 +66,7 @@ def test_recipes_delete_only_their_own_resources_and_get_no_warning(terminal):
         "disk:create-fails Compensated FAILED_PRECONDITION absent",
         "disk:fails-at-once Compensated FAILED_PRECONDITION absent",
         "disk:preempted Compensated ABORTED absent",
+        "disk:own-reason CompensationFailed BACKEND_ERROR exists",
         "disk:busy Compensated LATER absent",
         "disk:stale-delete Compensated LATER absent",
         "disk:lost-delete Compensated LATER absent",
