@@ -64,7 +64,7 @@ def step_warnings(
         yield from _weak_guarantees(step, planned)
     yield from (("compensation.request", warning) for warning in _copied_keys(step))
     yield from (("compensation.request", warning) for warning in _inherited_fields(step, written, schema))
-    yield from _unfinished_operations(step, schema, is_declared=is_declared)
+    yield from _unfinished_operations(step, planned, schema, is_declared=is_declared)
     yield from _short_windows(step, planned, timeout_us)
 
 
@@ -95,7 +95,9 @@ def _weak_guarantees(step: pb.Step, planned: StepPlan) -> Iterator[tuple[str, Wa
         yield "compensation", entries.COMPENSATION_NEEDS_RESPONSE("", method=action)
 
 
-def _unfinished_operations(step: pb.Step, schema: Schema, *, is_declared: bool) -> Iterator[tuple[str, WarningText]]:
+def _unfinished_operations(
+    step: pb.Step, planned: StepPlan, schema: Schema, *, is_declared: bool
+) -> Iterator[tuple[str, WarningText]]:
     unchecked_poll = form_of(step) is Form.POLL and not step.action.HasField("rejected_if")
     if unchecked_poll and schema.method(step.action.method).output_type.full_name == "google.longrunning.Operation":
         yield "action.rejected_if", entries.UNCHECKED_OPERATION("")
@@ -108,7 +110,8 @@ def _unfinished_operations(step: pb.Step, schema: Schema, *, is_declared: bool) 
     if not is_declared:
         # A polling loop is not visible in one step, so `rejected_if` shows that the author knows about operations.
         remedies["action"] = ", or pass rejected_if=lambda op: is_set(op.error) and poll until it is done"
-        if step.action.HasField("rejected_if"):
+        # A read-only step starts no operation: it is the poll.
+        if step.action.HasField("rejected_if") or planned.kind is StepKind.READ_ONLY:
             remedies = {"compensation": remedies["compensation"]}
 
     for field, remedy in remedies.items():

@@ -118,6 +118,13 @@ def test_warning_of_a_declared_saga_is_accepted_at_its_step_or_method(accept_war
     assert len(checked.warnings) == count
 
 
+def test_function_that_only_reads_an_operation_gets_no_warning():
+    async def body(saga):
+        await saga.call(start_operation("poll"), read_only=True)
+
+    assert rehearsed_warnings(body) == []
+
+
 def test_intended_inheritance_gets_no_warning():
     async def body(saga):
         action = CreateCharge(request_id="r", account="a")

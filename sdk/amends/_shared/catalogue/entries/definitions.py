@@ -78,7 +78,7 @@ UNFINISHED_OPERATION = WarningKind(
     " call a method that waits for the result{remedy}",
     "The method returns a `google.longrunning.Operation`, and the saga goes on while that may still fail. In a saga"
     " function or a client-driven saga, amends cannot see your polling loop, so it takes an action's `rejected_if=` as"
-    " the sign that you have one.",
+    " the sign that you have one. A read-only call gets no warning there.",
 )
 UNCHECKED_OPERATION = WarningKind(
     "unchecked-operation",
