@@ -22,7 +22,6 @@ recipes = Service("cloud.Recipes", barrier=False)
 OPERATION_ERRORS = {
     "create/create-fails": Code.FAILED_PRECONDITION,
     "create/fails-at-once": Code.FAILED_PRECONDITION,
-    "create/own-reason": Code.ABORTED,
     "create/preempted": Code.ABORTED,
     "create/taken-late": Code.ALREADY_EXISTS,
     "delete/delete-fails": Code.FAILED_PRECONDITION,
@@ -88,7 +87,8 @@ class Cloud(CloudServicer):
         """An operation ends at its second poll. One that was done at once has no name."""
         verb, _, disk = request.name.partition("/")
         poll = self._count("poll", request.name)
-        if not disk or (disk == "expires" and poll > 2):
+        is_stale = disk == "stale-poll" and poll <= 2
+        if not disk or is_stale or (disk == "expires" and poll > 2) or request.name == "delete/unknown-operation":
             context.abort(grpc.StatusCode.NOT_FOUND, "no such operation")
         return Operation(name=request.name) if poll == 1 else self._end(verb, disk)
 
@@ -102,7 +102,7 @@ class Cloud(CloudServicer):
         if verb == "delete" and code in (Code.OK, Code.NOT_FOUND):
             self.resources.pop(disk)
         operation = Operation(done=True, error={"code": code} if code else None)
-        if disk == "own-reason":  # AIP-193 gives every error a reason, which hides its code from the saga.
+        if code:  # AIP-193 gives every error a reason of the API's own.
             operation.error.details.add().Pack(ErrorInfo(reason="BACKEND_ERROR"))
         return operation
 
