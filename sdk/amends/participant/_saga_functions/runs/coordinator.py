@@ -1,4 +1,16 @@
-"""What a run needs of its coordinator. A worker sends requests, and `offline_replay` sends none."""
+"""What a run needs of its coordinator. A worker sends requests, and `offline_replay` sends none.
+
+The proto comments have the rules of each request. A worker's run sends them in this order:
+
+1. Every run but the first calls `GetSagaHistory`. A long replay calls `KeepSagaAlive`.
+2. The run repeats the `ExecuteStep` of each call that has no outcome yet. With many such calls, it first learns which
+   have ended, through `after_outcome_count`.
+3. After each outcome, and before any new step, it lists its open waits in `KeepSagaAlive`.
+4. While it has open waits, it sets `outcome_count` on the step that passes the point of no return. `STEPS_OPEN` then
+   means that a wait has ended first. The run calls `EndRun` without an ending, and the next run sees that outcome.
+5. It calls `EndRun`. A suspension also lists the open waits, so a run without pending steps that is about to suspend
+   needs no separate list.
+"""
 
 from __future__ import annotations
 
