@@ -8,6 +8,7 @@ share templates. The literals stay with the saga, so retention removes them.
 from __future__ import annotations
 
 import copy
+import dataclasses
 import re
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -72,8 +73,9 @@ def resolve_header(header: pb.SagaDefinition, announced: AnnouncedTypes = ()) ->
 class RequestedSteps:
     """The steps of one request, as an unresolved definition. Its descriptors are needed only to resolve it."""
 
-    def __init__(self, role: StepRole, steps: Sequence[pb.Step]) -> None:
+    def __init__(self, role: StepRole, steps: Sequence[pb.Step], *, only_reads: bool = False) -> None:
         self._role = role
+        self._only_reads = only_reads
         self._names = [StepName(step.name) for step in steps]
         self._definition = empty_definition("template")
         self._steps = self._definition.on_compensated if role is StepRole.ON_COMPENSATED else self._definition.steps
@@ -134,7 +136,7 @@ class RequestedSteps:
 
         for step, written, numbered_name in zip(steps, self._steps, self._names, strict=True):
             name = re.sub(r"_\d+$", "", numbered_name)
-            planned = compiled.plan.by_name[StepName(step.name)]
+            planned = dataclasses.replace(compiled.plan.by_name[StepName(step.name)], only_reads=self._only_reads)
             method = step.compensation.method if is_effect else planned.action.method
             found = step_warnings(step, written, planned, compiled.schema, timeout_us=timeout_us, is_declared=False)
             for field, warning in found:
@@ -143,7 +145,10 @@ class RequestedSteps:
 
     def instantiate(self, template: CompiledDefinition) -> tuple[AddedStep, ...]:
         """Return the steps with their literals, or raise `PayloadError`."""
-        steps = [AddedStep(name=name, role=self._role, template=template.plan) for name in self._names]
+        steps = [
+            AddedStep(name=name, role=self._role, template=template.plan, only_reads=self._only_reads)
+            for name in self._names
+        ]
         for index, direction, literals in self._literals:
             path = _literals_path(self._role, index, direction)
             request = canonical_request(template, (steps[index].template_step, direction), literals, path=path)

@@ -110,8 +110,8 @@ def _unfinished_operations(
     if not is_declared:
         # A polling loop is not visible in one step, so `rejected_if` shows that the author knows about operations.
         remedies["action"] = ", or pass rejected_if=lambda op: is_set(op.error) and poll until it is done"
-        # A read-only step starts no operation: it is the poll.
-        if step.action.HasField("rejected_if") or planned.kind is StepKind.READ_ONLY:
+        # A step that only reads starts no operation: it is the poll.
+        if step.action.HasField("rejected_if") or planned.only_reads:
             remedies = {"compensation": remedies["compensation"]}
 
     for field, remedy in remedies.items():

@@ -125,6 +125,14 @@ def test_function_that_only_reads_an_operation_gets_no_warning():
     assert rehearsed_warnings(body) == []
 
 
+def test_function_that_starts_an_operation_without_a_compensation_gets_a_warning():
+    async def body(saga):
+        await saga.call(start_operation("delete"), compensation=False)
+
+    (warning,) = rehearsed_warnings(body)
+    assert warning.code == "unfinished-operation"
+
+
 def test_intended_inheritance_gets_no_warning():
     async def body(saga):
         action = CreateCharge(request_id="r", account="a")
