@@ -132,7 +132,7 @@ async def old_dead_letter(follow, site, **_):
 @situation("AmendsCompensatingForLong")
 async def long_rollback(follow, site, **_):
     await site.back_off("undoing", {"b/action": [NO], "a/compensation": [BROKEN, Reply()]})
-    await follow(site.terminal, "^undoing .* COMPENSATING", BROKEN.text, "saga undoing", values={"ID": "undoing"})
+    await follow(site.terminal, "^undoing .* COMPENSATING", BROKEN.text, "1 recovered", values={"ID": "undoing"})
     await site.terminal.expect("amends saga get undoing", "COMPENSATED")
 
 

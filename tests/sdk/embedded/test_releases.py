@@ -61,7 +61,8 @@ def test_check_and_start_up_report_the_same_findings(url, caplog):
     assert finding.startswith("definition pay, step charge, 2 unfinished sagas: this code lacks the field Payment.curr")
 
     with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
-        eventually_blocking(lambda: finding in caplog.messages, what="the finding is logged")
+        logged = f"{finding} [incompatible-code]"
+        eventually_blocking(lambda: logged in caplog.messages, what="the finding is logged")
         for saga_id in ("JPY", "USD"):
             client.abort(saga_id, reason="test")
             client.handle(till.pay, saga_id).wait(BOUND)

@@ -57,6 +57,14 @@ def function_retried_rejected_read(comparison):
     )
 
 
+def warns_of_further_overtaken_waits(comparison):
+    """Whether the program had that warning already, and every added warning is another of its kind."""
+    before = comparison.before.reports
+    after = comparison.after.reports
+    old_count, new_count = (sum("although its wait" in report for report in reports) for reports in (before, after))
+    return old_count > 0 and new_count - old_count == len(after) - len(before)
+
+
 def reads_of(program, observed):
     names = {node.name for node in program.nodes if node.kind in READS}
     calls = observed.attempts_by_call("action")

@@ -88,6 +88,11 @@ ACCEPTED_SINCE = {
             situations.function_retried_rejected_read,
             ANY_END,
         ),
+        Change(
+            "A worker warned of only one overtaken wait in each function, which hid the others.",
+            situations.warns_of_further_overtaken_waits,
+            {"warnings": lambda old, new: all(steps in new for steps in old)},
+        ),
     ]
 }
 """The intended differences from the latest release. `gt` lets a time, a set or a flag only decrease, and `lt` increase.
