@@ -74,7 +74,6 @@ async def start_batch(client, prefix):
     return {saga_id: function for saga_id, (function, *_) in batch.items()}
 
 
-@pytest.mark.exhaustive
 async def test_rolling_upgrade_finishes_every_saga(release_0_6_0, postgres_database, tmp_path):
     released = python_path(release_0_6_0)
     await migrate(postgres_database, "")
