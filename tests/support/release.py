@@ -22,6 +22,7 @@ RELEASE_0_6_0 = "a056df78"
 RELEASE_0_7_0 = "dfd4f49a"
 RELEASE_0_8_0 = "a0ba2f35"
 RELEASE_0_9_0 = "ee3a6388"
+RELEASE_0_10_0 = "f409aa66"
 RELEASES = (
     RELEASE_0_1_0_FIRST,
     RELEASE_0_1_0_SECOND,
@@ -33,8 +34,11 @@ RELEASES = (
     RELEASE_0_7_0,
     RELEASE_0_8_0,
     RELEASE_0_9_0,
+    RELEASE_0_10_0,
 )
-# CI always samples the last one, so that must be a release whose code differs from this checkout's.
+# The latest release whose code differs from this checkout's.
+PREVIOUS_RELEASE = RELEASE_0_9_0
+# CI always samples the last one, so that must be the fixture of `PREVIOUS_RELEASE`.
 RELEASE_FIXTURES = [
     "release_0_1_0_first",
     "release_0_1_0_second",
@@ -45,6 +49,7 @@ RELEASE_FIXTURES = [
     "release_0_6_0",
     "release_0_7_0",
     "release_0_8_0",
+    "release_0_10_0",
     "release_0_9_0",
 ]
 CHECKOUT = Path(__file__).resolve().parents[2]

@@ -30,11 +30,11 @@ import pytest
 from amends.testing import run
 from tests.support.release import (
     CHECKOUT,
+    PREVIOUS_RELEASE,
     RELEASE_0_6_0,
     RELEASE_0_7_0,
     RELEASE_0_8_0,
     RELEASE_0_9_0,
-    RELEASES,
     python_path,
     release_tree,
 )
@@ -157,9 +157,9 @@ def compare(earlier_tree, later_tree, seeds):
     ids=lambda seeds: f"from-{seeds.start}",
 )
 def test_program_does_what_it_did_in_the_latest_release(seeds):
-    accepted = ACCEPTED_SINCE.get(RELEASES[-1], [])
+    accepted = ACCEPTED_SINCE.get(PREVIOUS_RELEASE, [])
 
-    comparisons = compare(release_tree(RELEASES[-1]), CHECKOUT, seeds)
+    comparisons = compare(release_tree(PREVIOUS_RELEASE), CHECKOUT, seeds)
 
     broken = {seed: found for seed, each in comparisons.items() if (found := each.unexplained(accepted))}
     assert broken == {}, f"seed {min(broken)}:\n{comparisons[min(broken)]}"
@@ -174,7 +174,7 @@ def test_program_does_what_it_did_in_the_latest_release(seeds):
 @pytest.mark.exhaustive
 def test_seeds_of_ci_find_the_breaks_of_0_9_0():
     """They find each break although the list of accepted changes names its cure, which has the other direction."""
-    accepted = ACCEPTED_SINCE.get(RELEASES[-1], [])
+    accepted = ACCEPTED_SINCE.get(PREVIOUS_RELEASE, [])
 
     comparisons = compare(release_tree(RELEASE_0_8_0), release_tree(RELEASE_0_9_0), CI_SEEDS)
 
