@@ -235,7 +235,7 @@ def test_refusal_after_a_checkpoint_is_compensated():
         restore compensation NOT_FOUND
           restore compensation NOTHING_TO_UNDO
           saga COMPENSATED
-          unproven: UNKNOWN_ACTION_UNDONE of restore
+          unproven: UNKNOWN_ACTION_UNDONE of restore, NO_OTHER_OWNER of restore
         """,
     )
 
