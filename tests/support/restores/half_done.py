@@ -14,6 +14,7 @@ from tests.support.restores.instance import BOUND_S, HEARTBEAT_S, Instance, Orde
 from tests.support.waiting import eventually
 
 TROUBLED_CHUNK = 2
+"""The first chunk at which a step meets its instance's trouble."""
 NAME_TAKEN = "name-taken"
 """The trouble that makes `check_name` fail."""
 SLOT_COUNT = 2
@@ -45,7 +46,7 @@ def copy_chunks(order):
 
     with instance.restoring(step.attempt):
         for chunk in range(step.last_checkpoint(int) or 0, order.chunk_count):
-            if chunk == TROUBLED_CHUNK and instance.trouble not in ("", NAME_TAKEN):
+            if chunk >= TROUBLED_CHUNK and instance.trouble not in ("", NAME_TAKEN):
                 raise error_of(instance.trouble)
             instance.copy(chunk, step.attempt)
             step.report(checkpoint=chunk + 1)
@@ -59,6 +60,11 @@ def load(order: Order) -> None:
 @load.compensate
 def unload(order: Order) -> None:
     Instance(order).delete()
+
+
+@imports.step(heartbeat=HEARTBEAT, compensation=False)
+def fill(order: Order) -> None:
+    copy_chunks(order)
 
 
 @imports.step(heartbeat=HEARTBEAT)
@@ -120,6 +126,12 @@ async def migrate_for_good(saga: RunningSaga, order: Order) -> None:
 @imports.saga(timeout=HOUR)
 async def migrate_dump(saga: RunningSaga, order: Order) -> None:
     await saga.call("restore", load_dump(order), retry=SMALL_BUDGET)
+
+
+@imports.saga(timeout=HOUR)
+async def create_and_fill(saga: RunningSaga, order: Order) -> None:
+    await saga.call(create(order))
+    await saga.call("restore", fill(order), retry=Retry(maximum_attempts=2, total_timeout=HOUR))
 
 
 @imports.saga(timeout=HOUR)
