@@ -6,6 +6,7 @@ from amends._operator import bulk
 from amends._shared import batching, long_steps, metadata, repair
 from amends._shared.definitions import child_sagas, step_forms, waits
 from amends._shared.payloads import json as payload_json
+from amends._storage.dialects import mysql
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
 from amends_coordinator.core.model import client, locks, plan, saga
@@ -161,6 +162,13 @@ ROWS = (
         "An event's payload, and its headers",
         f"{outbox_rows.PAYLOAD_LIMIT_BYTES:,} bytes and {outbox_rows.HEADERS_LIMIT_BYTES:,} bytes",
         "The SDK refuses the event",
+    ),
+    ("Characters in an event's topic or key", f"{outbox_rows.NAME_LIMIT:,}", "The SDK refuses the event"),
+    ("**Barrier**", "", ""),
+    (
+        "ASCII characters in a key on MySQL or MariaDB",
+        f"{mysql.KEY_LENGTH:,}",
+        "The barrier refuses the call. A coordinator's keys always fit",
     ),
 )
 """What is limited, its limit, and what happens beyond it."""
