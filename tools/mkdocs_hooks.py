@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 from typing import Protocol
 
+DOCS = Path(__file__).resolve().parent.parent / "docs"
+CITATION = re.compile(r'"(?P<title>[A-Z][^"]*?)(?:\s(?:>|&gt;)\s(?P<section>[^"]+))?"(?=\s+in\s+the\s+amends\s+manual)')
+"""How a message or a docstring cites a page, as in `"Test sagas > Accept a risk" in the amends manual`."""
 SOURCE_LINK = re.compile(r"\[`([\w.]+)`\]\(\.\./\.\./(?:sdk|coordinator)/[\w/]+\.py\)")
-CITED_PAGE = re.compile(r"(?<=[\s>])docs/([\w/-]+)\.md")
 HIDDEN_BY_MODULES = {"barrier.transaction", "barrier.effect", "barrier.lookup"}
 MERMAID = "assets/vendor/mermaid-tiny-11.17.2/mermaid.tiny.js"
 DIAGRAM_START = '<pre class="mermaid"><code>'
@@ -29,8 +32,25 @@ def on_page_content(html: str, page: Page, **_: object) -> str:
     """Link the pages that docstrings cite, and prepare the diagrams."""
     site_root = "../" * page.url.count("/")
     if page.url.startswith("reference/sdk/"):
-        html = CITED_PAGE.sub(rf'<a href="{site_root}\1.html">\g<0></a>', html)
+        html = CITATION.sub(lambda found: f'<a href="{site_root}{cited_url(found)}">{found[0]}</a>', html)
     return _with_mermaid(html, site_root)
+
+
+def cited_page(title: str) -> Path:
+    """Return the one page that has this title. The SDK reference does not count, because it repeats guides' titles."""
+    heading = f"# {' '.join(title.split())}\n"
+    candidates = (page for page in DOCS.rglob("*.md") if page.parent != DOCS / "reference" / "sdk")
+    pages = [page for page in candidates if page.read_text("utf-8").startswith(heading)]
+    if len(pages) != 1:
+        raise LookupError(f"{len(pages)} pages of the manual have the title {title!r}")
+    return pages[0]
+
+
+def cited_url(citation: re.Match[str]) -> str:
+    """Return the URL of a cited page or section, relative to the root of the built manual."""
+    page = cited_page(citation["title"]).relative_to(DOCS).with_suffix(".html")
+    words = re.sub(r"<.*?>|[^\w\s-]", "", citation["section"] or "").lower().split()
+    return f"{page}#{'-'.join(words)}" if words else str(page)
 
 
 def _with_mermaid(html: str, site_root: str) -> str:

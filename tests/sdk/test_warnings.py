@@ -89,6 +89,13 @@ def test_unknown_code_gets_a_suggestion_and_raises_nothing(accept_warnings, capl
 
 
 @pytest.mark.provokes("unknown-warning-code")
+def test_unknown_code_without_a_similar_one_cites_the_list(accept_warnings, caplog):
+    accept_warnings("zzz")
+
+    assert 'See "Warnings" in the amends manual' in caplog.text
+
+
+@pytest.mark.provokes("unknown-warning-code")
 @pytest.mark.parametrize("first", ["flask-context", "flask-context:pay"])
 @pytest.mark.parametrize("separator", [" ", ";", "; ", "|", ":", "\n"])
 def test_wrong_separator_in_the_variable_is_named(first, separator, monkeypatch, caplog):

@@ -149,7 +149,7 @@ def embedded_address(url: str, *, settings: Mapping[str, object] | None = None) 
     several workers it leads to one that is running.
 
     The socket is in `/tmp/amends-UID`, which only the application's user and root can enter. `AMENDS_SOCKET_DIR`
-    selects another directory; see docs/reference/compatibility.md.
+    selects another directory; see "What amends runs on > A read-only `/tmp`" in the amends manual.
 
     Args:
         url: The application's ledger URL. The password may be left out.

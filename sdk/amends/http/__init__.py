@@ -1,6 +1,6 @@
 """Call an HTTP API from a step, and report only the outcome that its answer proves. Needs the `http` extra.
 
-`send` is the only function. The guide is docs/guides/http.md.
+`send` is the only function. Its guide is "Call HTTP APIs" in the amends manual.
 
 **Deadlines.** The step's `timeout`, 5 s by default, limits the whole exchange. `send` keeps a tenth of the remaining
 time, at most 0.5 s, to report the outcome. The client's own timeouts apply if they are shorter, and httpx defaults to

@@ -24,7 +24,7 @@ class WarningKind:
         level: Whether it can fail a test suite.
         logger: The name of its logger.
         text: A `str.format` template that says where, what can go wrong, and the cure.
-        explanation: The Markdown of its entry in `docs/reference/warnings.md`.
+        explanation: The Markdown of its entry under "Warnings" in the amends manual.
     """
 
     code: str

@@ -21,5 +21,6 @@ def unsupported(name: str) -> str:
     """Return the error message for a database that is not in `DIALECTS`."""
     return (
         f"the barrier and the outbox support PostgreSQL, MySQL, MariaDB and SQLite, not {name}: keep the data in one "
-        "of those, or implement docs/reference/barrier-protocol.md in steps that have no barrier"
+        "of those, or write steps that have no barrier and store each idempotency key in the transaction of their "
+        'work. See "Barrier protocol" in the amends manual'
     )

@@ -59,7 +59,7 @@ class ReleasesNothing(Stock):
 @pytest.mark.parametrize(
     ("stock", "case", "advice"),
     [
-        (RunsLateActions, "action/late-arrival", "see rule 6 in"),
+        (RunsLateActions, "action/late-arrival", "see rule 6 of"),
         (DeletesReleasedKeys, "action/duplicate-after-undo", "keep the action's key after the compensation"),
         (RejectsRepeats, "action/reply-lost", "give each repeat the first response"),
         pytest.param(NeedsAHold, "action/request-always-lost", "must answer OK", marks=pytest.mark.slow),
@@ -71,7 +71,7 @@ def test_report_links_the_broken_rule(stock, case, advice):
     report = run_case(sale, stock(), case).report()
 
     assert advice in report
-    assert "docs/reference/participant-protocol.md#rules" in report
+    assert "Participant protocol > Rules" in report
     assert "amends.testing" not in report
 
 
@@ -81,7 +81,7 @@ def test_compensation_that_ignores_its_lost_response_is_unproven():
 
     assert result.end.endswith(", unproven")
     assert not result.consistent
-    assert "barrier-protocol.md#a-lost-response" in result.report()
+    assert "Barrier protocol > A lost response" in result.report()
 
 
 @pytest.mark.slow

@@ -75,4 +75,4 @@ def test_accepted_steps_must_be_a_list_of_names(given):
 
 
 def test_a_refused_early_event_says_how_to_test_a_request_of_a_user():
-    assert "testing.md#test-a-users-request" in DROPPING.run(EARLY).report()
+    assert "Test sagas > Test a user's request" in DROPPING.run(EARLY).report()

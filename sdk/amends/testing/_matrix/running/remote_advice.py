@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from amends.testing._matrix.running.script import Script
     from amends.testing._runtime.remote import RemoteCall
 
-_RULES = "docs/reference/participant-protocol.md#rules"
-_LOST_RESPONSE_RULE = "docs/reference/barrier-protocol.md#a-lost-response"
+_RULES = '"Participant protocol > Rules" in the amends manual.'
+_LOST_RESPONSE_RULE = '"Barrier protocol > A lost response" in the amends manual.'
 
 IGNORED_LOST_RESPONSE = (
     "{method} got the header amends-lacks-response, so the fields that come from the action's response were empty. It "
@@ -34,19 +34,19 @@ IGNORED_LOST_RESPONSE = (
 )
 FAILED_UNDO = (
     "{method} failed for the key {key}. A compensation must answer OK, also if it is repeated or has nothing to undo. "
-    f"See rules 1 and 3 in {_RULES}"
+    f"See rules 1 and 3 of {_RULES}"
 )
 REPEATED = (
     "{method} got the key {key} more than once. It must do the work once and give each repeat the first response, also "
-    f"if two copies arrive together or the service restarts between them. See rules 1 and 5 in {_RULES}"
+    f"if two copies arrive together or the service restarts between them. See rules 1 and 5 of {_RULES}"
 )
 REJECTED = (
     "{method} rejected the key {key}. A rejected action is not compensated, so it must leave no work behind. "
-    f"See rule 2 in {_RULES}"
+    f"See rule 2 of {_RULES}"
 )
 UNDONE = (
     "{method} got the key {key}. It must undo exactly the work of the action in amends-action-key or "
-    f"amends-action-key-uuid, and undo nothing if that action never arrived. See rule 3 in {_RULES}"
+    f"amends-action-key-uuid, and undo nothing if that action never arrived. See rule 3 of {_RULES}"
 )
 BY_PRIORITY = (IGNORED_LOST_RESPONSE, FAILED_UNDO, REPEATED, REJECTED, UNDONE)
 """The most specific advice comes first."""
