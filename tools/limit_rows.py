@@ -9,7 +9,7 @@ from amends._shared.payloads import json as payload_json
 from amends._storage.dialects import mysql
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
-from amends_coordinator.core.model import client, locks, plan, saga
+from amends_coordinator.core.model import added_steps, locks, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
 from amends_coordinator.definitions.validation import counts, durations, flow, step_order
@@ -89,12 +89,12 @@ ROWS = (
     ("**Sagas**", "", ""),
     (
         "Steps of a client-driven saga",
-        f"{client.MAX_STEPS:,}, plus {step_order.MAX_STEPS:,} in its commit",
+        f"{added_steps.MAX_STEPS:,}, plus {step_order.MAX_STEPS:,} in its commit",
         "`TOO_MANY_STEPS`; the saga stays open",
     ),
     (
         "[Steps of a saga function](#steps-of-a-saga-function)",
-        f"{client.MAX_STEPS:,}",
+        f"{added_steps.MAX_STEPS:,}",
         "A signal gets `TOO_MANY_STEPS`; a step fails the run",
     ),
     ("The timeout of one attempt", "1 hour", "A [long step](../guides/long-steps.md) resumes from its checkpoint"),
@@ -104,7 +104,7 @@ ROWS = (
         "`report` raises `DefinitionError`",
     ),
     ("A typed status, as JSON", f"{long_steps.PROGRESS_LIMIT_BYTES:,} bytes", "`set_status` raises `DefinitionError`"),
-    ("Patches of a saga function", f"{client.MAX_PATCHES:,}", "The run fails"),
+    ("Patches of a saga function", f"{added_steps.MAX_PATCHES:,}", "The run fails"),
     ("The `event_id` of a signal", f"{saga_service.EVENT_ID_LIMIT_BYTES} bytes", ""),
     ("Locks of a saga, with one for each value in a list", f"{locks.MAX_LOCKS:,}", ""),
     ("Sagas that wait for one lock", "No limit", ""),

@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 from amends.v1.saga_definition_pb2 import Call, Step
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.principals import Role
-from amends_coordinator.core.model.client import LAUNCH, TEMPLATE_NAME
-from amends_coordinator.definitions.client_driven import EFFECT_METHOD
+from amends_coordinator.core.model.added_steps import LAUNCH, TEMPLATE_NAME
+from amends_coordinator.definitions.added_steps import EFFECT_METHOD
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import is_map
 from amends_coordinator.definitions.validation.counts import require_step_count
@@ -147,7 +147,7 @@ def _definition(name_in: Callable[[Any], str]) -> Callable[[Principal, Any], Non
 
 
 def _get_definition(principal: Principal, request: Any) -> None:
-    """All client-driven sagas share step templates, which a client needs to decode its own saga's payloads."""
+    """All sagas share step templates, which a client needs to decode its own saga's payloads."""
     if request.name != TEMPLATE_NAME or not request.version:
         principal.require("definitions", request.name)
 

@@ -26,8 +26,8 @@ from amends_coordinator.core.explanations.assumptions import Assumption
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.lost_outcomes import child_with_lost_outcome, lost_outcome_letter
+from amends_coordinator.core.model.added_steps import GrowingPlan
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import ClientPlan
 from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import Instant, declared_name
 from amends_coordinator.core.model.links import LOST_OUTCOME, ChildFacts, Links, Parent, derived_id
@@ -228,13 +228,13 @@ def room_of(saga: Saga) -> int:
 
 
 def _room_of_child(saga: Saga, step: StepPlan) -> int:
-    if isinstance(saga.plan, ClientPlan):
+    if isinstance(saga.plan, GrowingPlan):
         return _shares(saga, saga.plan)[step.name] // saga.plan.added[step.name].template.child_call_count
     group = saga.intent(declared_name(step.name), ACTION) if step.item_of else None
     return room_of(saga) // (group.item_count if group else 1)
 
 
-def _shares(saga: Saga, plan: ClientPlan) -> dict[StepName, int]:
+def _shares(saga: Saga, plan: GrowingPlan) -> dict[StepName, int]:
     """Return the most sagas that each step of a function may start. That is at least one for each declared call."""
     room = room_of(saga)
     shares: dict[StepName, int] = {}
@@ -252,7 +252,7 @@ def _is_under_locks(saga: Saga) -> bool:
 
 def check_added_child(saga: Saga, step: StepPlan) -> None:
     """Refuse a function's new step if it breaks a limit that registration checks for declared children."""
-    assert isinstance(saga.plan, ClientPlan)
+    assert isinstance(saga.plan, GrowingPlan)
     for call in (step.action, step.compensation):
         if call is None or call.child is None:
             continue

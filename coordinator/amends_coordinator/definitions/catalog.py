@@ -7,8 +7,8 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from amends_coordinator.core.model.client import CLIENT_PREFIX, TEMPLATE_NAME
-from amends_coordinator.definitions.client_driven import ClientDefinition
+from amends_coordinator.core.model.added_steps import CLIENT_PREFIX, TEMPLATE_NAME
+from amends_coordinator.definitions.added_steps import GrowingDefinition
 from amends_coordinator.definitions.compiled import (
     DEFAULT_LEDGER_NAME,
     CompiledDefinition,
@@ -96,7 +96,7 @@ class Catalog:
         schema = self._schema(parse_definition(stored).descriptors)
         definition = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
         if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
-            return ClientDefinition(stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled)
+            return GrowingDefinition(stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled)
         if definition.plan.is_function:
             return FunctionDefinition(definition, self.compiled)
         return definition

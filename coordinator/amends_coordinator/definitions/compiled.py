@@ -16,7 +16,7 @@ from amends._shared.payloads.marks import may_have_marks
 from amends._shared.payloads.rules import class_rules, payload_form
 from amends._shared.request_hashes import encodings_of
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.core.model.added_steps import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import Metadata, StepName, declared_name
 from amends_coordinator.core.model.plan import (
     LONGEST_SLEEP_US,

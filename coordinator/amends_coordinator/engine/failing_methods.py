@@ -12,7 +12,7 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.saga import BENIGN_OUTCOMES
 from amends_coordinator.core.model.states import Outcome

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeAlias
 
-from amends_coordinator.core.model.client import REPLY_INFIX
+from amends_coordinator.core.model.added_steps import REPLY_INFIX
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import IntentState, SagaState
 from amends_coordinator.engine.bursts import Bursts

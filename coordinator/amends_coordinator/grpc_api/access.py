@@ -1,8 +1,8 @@
 """Admits each RPC before its handler runs: authentication, rate limit, role, then grants.
 
 `ApiServer` wraps every handler here, so a new service is denied until `auth.policy` lists it. Only health checks are
-exempt. A stream is authenticated again every second, and ends once its credentials expire or change. Each client-driven
-request on the start stream is also admitted on its own, as its unary call would be.
+exempt. A stream is authenticated again every second, and ends once its credentials expire or change. The start stream
+also carries the requests that add steps. Each of those is admitted on its own, as its unary call would be.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from amends_coordinator.auth.principals import Principal
     from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.engine import ClientSagas
+    from amends_coordinator.ports.engine import AddedStepRunner
     from amends_coordinator.ports.ledger import Ledger
 
 _log = get_logger("amends.auth")
@@ -81,7 +81,7 @@ class AccessControl:
     """Applies the rules to the calls of one incarnation."""
 
     def __init__(
-        self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, sagas: ClientSagas, clock: Clock
+        self, rules: AccessRules, *, ledger: Ledger, boundary: RequestBoundary, sagas: AddedStepRunner, clock: Clock
     ) -> None:
         self._audit = AuditLog(ledger, clock)
         self._rules = rules

@@ -21,7 +21,6 @@ from amends_coordinator.grpc_api.handlers import service_handler, with_async_gen
 from amends_coordinator.grpc_api.health import HEALTH_FILE, HEALTH_SERVICE, Health
 from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 from amends_coordinator.grpc_api.reflection.servicer import Reflection, own_files
-from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService
 from amends_coordinator.grpc_api.servicers.reading import SagaReader
 from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
@@ -85,7 +84,7 @@ class Api:
         self.tracker = self.boundary.tracker
         rules = dependencies.settings.access
         ledger = dependencies.ledger
-        sagas = dependencies.runner.clients
+        sagas = dependencies.runner.added_steps
         self.access = AccessControl(rules, ledger=ledger, boundary=self.boundary, sagas=sagas, clock=dependencies.clock)
         handlers = all_handlers(dependencies, admit=self.access.admit_batched)
         names = [service.full_name for service in PUBLIC_SERVICES]
@@ -251,12 +250,11 @@ def _explain_bind_error(error: OSError, host: str, port: int) -> str:
 def all_handlers(dependencies: ApiDependencies, *, admit: Admit | None = None) -> Sequence[grpc.GenericRpcHandler]:
     """Build the handlers of the public services and the internal start stream. Rehearsals call them directly."""
     starts = StartHandler(dependencies)
-    reader = SagaReader(dependencies)
-    client_driven = ClientDrivenService(dependencies, reader)
+    saga_service = SagaService(dependencies, SagaReader(dependencies), starts)
     boundary = dependencies.boundary
     return [
-        service_handler(SAGA_SERVICE, SagaService(dependencies, reader, starts, client_driven), boundary),
+        service_handler(SAGA_SERVICE, saga_service, boundary),
         service_handler(REGISTRY_SERVICE, RegistryService(dependencies), boundary),
         service_handler(OPERATOR_SERVICE, OperatorService(dependencies), boundary),
-        StartStreams(starts, boundary, client_driven=client_driven, admit=admit).handler(),
+        StartStreams(starts, boundary, saga_service=saga_service, admit=admit).handler(),
     ]

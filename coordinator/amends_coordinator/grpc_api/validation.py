@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.definitions.waits import LONGEST_SAGA_US
 from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
-from amends_coordinator.core.model.client import CLIENT_PREFIX
+from amends_coordinator.core.model.added_steps import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Violation, quote
 from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries

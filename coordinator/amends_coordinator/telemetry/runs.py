@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.states import ACTION, Outcome
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.states import Direction, Outcome, SagaState
 from amends_coordinator.core.tracing import attempt_span_id, saga_span_id
@@ -47,7 +47,7 @@ def with_step_names(saga: Saga, spans: Iterable[SpanData]) -> Iterator[SpanData]
 def _shared_name(saga: Saga, step: str) -> str:
     """Return the name that all repeats of a step share. A tracing backend keeps statistics for each span name."""
     name = declared_name(step)
-    is_declared = saga.client is None
+    is_declared = saga.session is None
     return name if is_declared else _REPEAT_NUMBER.sub("", name)
 
 

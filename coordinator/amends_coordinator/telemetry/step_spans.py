@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.client import REPLY_INFIX, FunctionPlan, StepRole, signal_of
+from amends_coordinator.core.model.added_steps import REPLY_INFIX, FunctionPlan, StepRole, signal_of
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import ACTION, IntentState
 

@@ -31,7 +31,7 @@ from amends._shared.tracing import EXCEPTION_EVENT, EXCEPTION_TYPE
 from amends_coordinator.core.decide import ORPHANED_MESSAGE
 from amends_coordinator.core.functions.steps import point_of_no_return_step
 from amends_coordinator.core.guards import is_known_to_have_happened, is_past_point_of_no_return, is_suspended
-from amends_coordinator.core.model.client import LAUNCH, ClientPlan, FunctionPlan, StepRole
+from amends_coordinator.core.model.added_steps import LAUNCH, FunctionPlan, GrowingPlan, StepRole
 from amends_coordinator.core.model.ids import Instant, StepName
 from amends_coordinator.core.model.saga import BENIGN_OUTCOMES, FIRST_ATTEMPTS_KEPT
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
@@ -195,7 +195,7 @@ class SagaTraces:
 def _caller(saga: Saga, span: SpanData) -> SpanContext | None:
     """Return the span in which a client added the step of `span`, if there was one."""
     step = span.attributes.get(names.TRACE_STEP)
-    if not step or not isinstance(saga.plan, ClientPlan):
+    if not step or not isinstance(saga.plan, GrowingPlan):
         return None
     added = saga.plan.added.get(StepName(str(step)))
     if added is None or not added.traceparent:

@@ -15,7 +15,7 @@ from opentelemetry import baggage, context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from amends._definition.payloads.value_types import stored_text
-from amends._shared.formats import parse_enum
+from amends._shared.formats import escape, parse_enum
 from amends.errors import DefinitionError, FieldFault, InvalidRequestError
 from amends.v1.saga_pb2 import Saga
 
@@ -63,6 +63,11 @@ def pack(message: Message, name: str) -> any_pb2.Any:
     except EncodeError as error:  # a required proto2 field is unset
         raise invalid_argument(name, f"is incomplete: {error}") from error
     return packed
+
+
+def shorten(reason: object) -> str:
+    """Cut a reason to the API's 512 bytes, so that its length never prevents a rollback."""
+    return escape(str(reason)[:512]).encode()[:512].decode(errors="ignore")
 
 
 def trace_headers() -> dict[str, str]:

@@ -20,9 +20,9 @@ from google.adk.events import Event, EventActions
 from google.genai import types
 from pydantic import Field, PrivateAttr, ValidationError
 
+from amends._client.added_steps.step_requests import DeferredStep
 from amends._client.client import SagaClient
 from amends._client.client_driven.open_saga import OpenSaga
-from amends._client.client_driven.step_requests import DeferredStep
 from amends._client.handle import rollback_error
 from amends._definition.calls.methods import Call, check_call
 from amends.adk._actions.stage import SagaStage

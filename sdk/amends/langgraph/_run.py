@@ -15,10 +15,10 @@ from langgraph.errors import GraphDrained
 from langgraph.pregel import Pregel
 from langgraph.types import Interrupt, StateSnapshot
 
+from amends._client.added_steps.session import is_open
 from amends._client.arguments import saga_id_text
 from amends._client.client import SagaClient
 from amends._client.client_driven.effect import describe
-from amends._client.client_driven.session import is_open
 from amends._definition.calls.methods import Call
 from amends.errors import (
     AmendsError,

@@ -14,8 +14,8 @@ from amends._shared.definitions import child_sagas
 from amends_coordinator.core import children
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.functions import runs, steps
-from amends_coordinator.core.model import client
-from amends_coordinator.core.model.client import LAUNCH, AddStep, EndRun, RunError, RunOutput, StepRole, Suspension
+from amends_coordinator.core.model import added_steps
+from amends_coordinator.core.model.added_steps import LAUNCH, AddStep, EndRun, RunError, RunOutput, StepRole, Suspension
 from amends_coordinator.core.model.commands import (
     CommandRefusedError,
     DeferAbort,
@@ -24,7 +24,7 @@ from amends_coordinator.core.model.commands import (
     Signal,
     Terminate,
 )
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverRequested, Started, Woken
 from amends_coordinator.core.model.links import Parent
 from amends_coordinator.core.model.plan import MAX_DEPTH, MAX_DESCENDANTS
 from amends_coordinator.core.model.states import ACTION, Resolution
@@ -59,10 +59,10 @@ class Function:
         self.saga = decide_command(self.saga, command(at=self.at, **details)).saga
 
     def add(self, step):
-        self.decide(ClientRequested, AddStep(self.launch.attempt, step, by_run=True))
+        self.decide(DriverRequested, AddStep(self.launch.attempt, step, by_run=True))
 
     def end(self, ending):
-        self.decide(ClientRequested, EndRun(self.launch.attempt, ending))
+        self.decide(DriverRequested, EndRun(self.launch.attempt, ending))
 
     def answer(self, name, text):
         self.decide(AttemptEnded, name, ACTION, self.saga.intent(name, ACTION).attempt, answer(text))
@@ -82,13 +82,13 @@ class Function:
 def test_coordinator_and_sdk_share_names_and_limits():
     """The core imports nothing from the SDK, so it has copies."""
     assert LAUNCH == saga_functions.LAUNCH_STEP
-    assert client.RUN_IDLE_TIMEOUT_US == saga_functions.RUN_IDLE_TIMEOUT_S * SECOND
+    assert added_steps.RUN_IDLE_TIMEOUT_US == saga_functions.RUN_IDLE_TIMEOUT_S * SECOND
     assert runs.FUNCTION_RAISED == saga_functions.FUNCTION_RAISED
     assert runs.FUNCTION_SILENT == saga_functions.FUNCTION_SILENT
     assert MAX_DEPTH == child_sagas.MAX_DEPTH
-    assert client.queued_step("card", 2) == saga_functions.queued_step("card", 2)
+    assert added_steps.queued_step("card", 2) == saga_functions.queued_step("card", 2)
     for name in ("card", saga_functions.wait_step("card", 2), saga_functions.queued_step("card", 2)):
-        assert client.signal_of(name) == saga_functions.signal_of(name)
+        assert added_steps.signal_of(name) == saga_functions.signal_of(name)
 
 
 @pytest.mark.invariant("S12", "L1")
@@ -154,7 +154,7 @@ def test_suspension_that_has_missed_an_outcome_resets_the_count_of_failed_runs()
     function.end(BUG)
     function.wake()
     function.answer("a", "OK")
-    function.end(client.Suspension(0, ()))
+    function.end(added_steps.Suspension(0, ()))
 
     assert function.launch.attempt == 3
     assert function.launch.refusals == 0
@@ -207,7 +207,7 @@ def test_restore_replaces_a_live_run_without_a_failure():
     assert function.launch.attempt == 2
     assert function.launch.refusals == 0
     with pytest.raises(CommandRefusedError, match="run 1 of saga order-1 has ended"):
-        function.decide(ClientRequested, EndRun(1, RunOutput(b"")))
+        function.decide(DriverRequested, EndRun(1, RunOutput(b"")))
 
 
 def test_restored_function_keeps_its_timeout_after_an_overdue_pivot():
@@ -262,7 +262,7 @@ def rooms_of_children(saga, call_count=1):
     function = Function(saga)
     template = replace(CHILD.template, child_call_count=call_count)
     with suppress(CommandRefusedError):
-        for number in range(client.MAX_STEPS):
+        for number in range(added_steps.MAX_STEPS):
             function.add(structs.replace(CHILD, name=f"child_{number}", template=template))
     return [children.parent_link(function.saga, call).room for call in function.saga.intents if call.is_child]
 
@@ -288,7 +288,7 @@ def test_declared_descendants_count_against_the_limit():
 
 def test_every_step_of_a_function_without_a_parent_may_be_a_child():
     saga = function_of()
-    added = (structs.replace(CHILD, name=f"child_{number}") for number in range(client.MAX_STEPS - 1))
+    added = (structs.replace(CHILD, name=f"child_{number}") for number in range(added_steps.MAX_STEPS - 1))
     function = Function(structs.replace(saga, plan=saga.plan.extended(added)))
     function.add(CHILD)
     assert children.parent_link(function.saga, function.saga.intent("child", ACTION)).room == 3

@@ -3,10 +3,10 @@
 import pytest
 
 from amends_coordinator.core.decide import decide
+from amends_coordinator.core.model.added_steps import AddStep
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import AddStep
 from amends_coordinator.core.model.commands import Terminate
-from amends_coordinator.core.model.events import AttemptEnded, ClientRequested, Started, Woken
+from amends_coordinator.core.model.events import AttemptEnded, DriverRequested, Started, Woken
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
 from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.functions import added_call, function_of
@@ -21,10 +21,10 @@ RESTORE = added_call(with_heartbeat(retriable("restore"), 3))
 def stopping_past_pivot():
     saga = decide(function_of(), Started(at(0))).saga
     for event in (
-        ClientRequested(at(0), AddStep(1, added_call(pivot("pay")), by_run=True)),
+        DriverRequested(at(0), AddStep(1, added_call(pivot("pay")), by_run=True)),
         AttemptEnded(at(0), "pay", ACTION, 1, OK),
-        ClientRequested(at(0), AddStep(1, RESTORE, by_run=True)),
-        ClientRequested(at(0), AddStep(1, RESTORE, by_run=True, is_cancelled=True, must_stop=True)),
+        DriverRequested(at(0), AddStep(1, RESTORE, by_run=True)),
+        DriverRequested(at(0), AddStep(1, RESTORE, by_run=True, is_cancelled=True, must_stop=True)),
     ):
         saga = decide(saga, event).saga
     return saga

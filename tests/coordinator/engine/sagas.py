@@ -6,10 +6,10 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from amends import Retry, Saga
-from amends_coordinator.core.model.client import AddStep, StepRole
+from amends_coordinator.core.model.added_steps import AddStep, StepRole
 from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.definitions.added_steps import RequestedSteps, empty_definition, resolve_header
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.definitions.client_driven import RequestedSteps, empty_definition, resolve_header
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import ScenarioInput, ScenarioOutput
@@ -46,8 +46,8 @@ async def open_saga(node, role=StepRole.CALL, *, idle_s, timeout):
     requested = RequestedSteps(StepRole.CALL, definition.steps)
     (step,) = requested.instantiate(Catalog().compiled(await store(requested.template(definition.descriptors, ()))))
     request = StartRequest(saga_id="s", definition=header, input=b"")
-    await node.engine.clients.open(request, token="t", idle_timeout_us=idle_s * 1_000_000)
-    await node.engine.clients.submit("s", AddStep(1, replace(step, role=role, effect_timeout_us=120_000_000)))
+    await node.engine.added_steps.open(request, token="t", idle_timeout_us=idle_s * 1_000_000)
+    await node.engine.added_steps.submit("s", AddStep(1, replace(step, role=role, effect_timeout_us=120_000_000)))
 
 
 LARGE = 100_000

@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from amends import Guarantee, Retry, Saga, is_set
+from amends_coordinator.core.model.added_steps import Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import Commit, KeepAlive, Report, Resume, StepRole
 from amends_coordinator.core.model.saga import RECOVERY_FORMAT
 from amends_coordinator.core.model.states import DeadLetterReason, Outcome, Resolution, SagaState
 from amends_coordinator.ports.engine import SagaBusyError
@@ -205,12 +205,12 @@ async def restore_open_saga(cluster, role, idle_s=120):
 async def test_idle_and_effect_timeouts_stop(cluster, role):
     node = await restore_open_saga(cluster, role)
     with pytest.raises(SagaBusyError, match="paused after a restore"):
-        await node.engine.clients.submit("s", KeepAlive(1))
+        await node.engine.added_steps.submit("s", KeepAlive(1))
     await release(node)
     await asyncio.sleep(60)
     if role is StepRole.EFFECT:
-        await node.engine.clients.submit("s", Report("a", Outcome.SUCCEEDED, b""))
-    assert (await node.engine.clients.submit("s", Commit(1))).saga.state is SagaState.COMMITTED
+        await node.engine.added_steps.submit("s", Report("a", Outcome.SUCCEEDED, b""))
+    assert (await node.engine.added_steps.submit("s", Commit(1))).saga.state is SagaState.COMMITTED
 
 
 async def wait_for_dead_letter(cluster, node):
@@ -232,11 +232,11 @@ async def test_operator_decides_when_the_client_does_not_return(cluster, role, d
     await release(node := await restore_open_saga(cluster, role))
     await wait_for_dead_letter(cluster, node)
     if decision == "commit":
-        await node.engine.clients.submit("s", Resume("operator"))
+        await node.engine.added_steps.submit("s", Resume("operator"))
         await asyncio.sleep(30)
         if role is StepRole.EFFECT:
-            await node.engine.clients.submit("s", Report("a", Outcome.SUCCEEDED, b""))
-        await node.engine.clients.submit("s", Commit(2))
+            await node.engine.added_steps.submit("s", Report("a", Outcome.SUCCEEDED, b""))
+        await node.engine.added_steps.submit("s", Commit(2))
     elif decision == "abort":
         await node.engine.commands.abort("s", ACTOR)
     else:
@@ -270,7 +270,7 @@ async def test_client_that_returns_and_leaves_decides_nothing(cluster, sent):
     """S4: a client may attach or resume only to read the outcome."""
     await release(node := await restore_open_saga(cluster, StepRole.CALL))
     await asyncio.sleep(5)
-    await node.engine.clients.submit("s", sent)
+    await node.engine.added_steps.submit("s", sent)
     await wait_for_dead_letter(cluster, node)
 
 

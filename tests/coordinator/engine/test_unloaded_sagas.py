@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from amends import Retry
-from amends_coordinator.core.model.client import Commit
+from amends_coordinator.core.model.added_steps import Commit
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger.holds import HoldKey, HoldScope
 from scenario.v1.scenario_pb2 import DoResponse
@@ -111,6 +111,6 @@ async def test_idle_timeout_counts_from_the_handover(cluster, how, returns):
     await asyncio.sleep(WAIT_S - HANDOVER_S - 1)
     assert cluster.saga().state is SagaState.RUNNING
     if returns:
-        await node.engine.clients.submit("s", Commit(1))
+        await node.engine.added_steps.submit("s", Commit(1))
     await asyncio.sleep(16)
     assert cluster.saga().state is (SagaState.COMMITTED if returns else SagaState.COMPENSATED)

@@ -32,7 +32,7 @@ class FakeRunner:
         self._clock = clock
         self._ids = ids
         self._node = node
-        self.clients = None  # tests/system/sagas/client_driven uses the real engine
+        self.added_steps = None  # tests/system/sagas/client_driven uses the real engine
         self._moved = asyncio.Condition()
         self.stopping = False
         self.started: list[StartRequest] = []

@@ -16,7 +16,7 @@ from amends import (
     Service,
     StepRejected,
 )
-from amends._client.client_driven.step_requests import StepRequests
+from amends._client.added_steps.step_requests import StepRequests
 from amends.errors import WaitTimeoutError
 from amends.testing import Rehearsal, run
 from tests.support.client.orders import Item, Receipt, drop, take

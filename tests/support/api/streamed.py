@@ -1,15 +1,17 @@
-"""Observes and forges the client-driven requests of the start stream."""
+"""Observes and forges the drivers' requests on the start stream."""
 
 import asyncio
 
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends_coordinator.grpc_api.servicers import start_stream
-from amends_coordinator.grpc_api.servicers.client_driven import Batched, ClientDrivenService
+from amends_coordinator.grpc_api.servicers.added_steps import AddedStepService
+from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
 from amends_coordinator.grpc_api.servicers.runs import RunService
+from amends_coordinator.grpc_api.servicers.step_templates import Batched
 from tests.support.waiting import eventually
 
-METHODS = {request_class: method for method, (_, request_class) in start_stream.CLIENT_DRIVEN_METHODS.items()}
+METHODS = {request_class: method for method, (_, request_class) in start_stream.DRIVER_METHODS.items()}
 
 
 class Traffic:
@@ -17,7 +19,7 @@ class Traffic:
 
     Attributes:
         starts: The messages of all streams.
-        unary: The client-driven requests that arrived as unary calls.
+        unary: The drivers' requests that arrived as unary calls.
         streams: The server's side of each stream that has carried a request.
     """
 
@@ -34,8 +36,9 @@ class Traffic:
             accept(stream, message)
 
         monkeypatch.setattr(start_stream._Stream, "_accept", record)
-        for name, _ in start_stream.CLIENT_DRIVEN_METHODS.values():
-            service = RunService if hasattr(RunService, name) else ClientDrivenService
+        services = (RunService, AddedStepService, ClientDrivenService)
+        for name, _ in start_stream.DRIVER_METHODS.values():
+            (service,) = (service for service in services if hasattr(service, name))
             monkeypatch.setattr(service, name, self._recording(getattr(service, name)))
 
     def _recording(self, method):

@@ -6,8 +6,8 @@ That release does not begin the listener's wait. But it ends a wait that has beg
 import pytest
 
 from amends import SagaClient
-from amends_coordinator.core.model.client import EndRun, Suspension
-from amends_coordinator.engine.client_driven import ClientRunner
+from amends_coordinator.core.model.added_steps import EndRun, Suspension
+from amends_coordinator.engine.added_steps import AddedStepEngine
 from tests.support.release import python_path
 from tests.support.scenarios import races
 from tests.support.scenarios.coordinator import in_process_coordinator
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.compatibility, pytest.mark.slow, pytest.mark.timeout(3
 def suspensions(monkeypatch):
     """The suspensions that the node in this process has stored."""
     endings = []
-    submit = ClientRunner.submit
+    submit = AddedStepEngine.submit
 
     async def recording(runner, saga_id, request):
         stored = await submit(runner, saga_id, request)
@@ -29,7 +29,7 @@ def suspensions(monkeypatch):
             endings.append(request.ending)
         return stored
 
-    monkeypatch.setattr(ClientRunner, "submit", recording)
+    monkeypatch.setattr(AddedStepEngine, "submit", recording)
     return endings
 
 

@@ -10,9 +10,17 @@ from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.client import AddedStep, AddStep, ClientPlan, ClientSession, Commit, Report, StepRole
+from amends_coordinator.core.model.added_steps import (
+    AddedStep,
+    AddStep,
+    Commit,
+    DriverSession,
+    GrowingPlan,
+    Report,
+    StepRole,
+)
 from amends_coordinator.core.model.commands import ChildReport, Command, CommandRefusedError, ReportChildren
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, Started, Woken
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverRequested, Started, Woken
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, Outcome, StepKind
 from amends_coordinator.core.operations.command_rules import decide_command
 from tests.support.core.sagas import saga_of, step
@@ -55,9 +63,9 @@ class History:
         self._moods = {}
         self.saga = new_saga(plan_of(self._scenario))
         if seed % 3 == 0 and not has_children:
-            session = ClientSession(token="t", idle_timeout_us=50 * TICK_US, active_time=0, node=inputs.NOW.node)
-            plan = ClientPlan("client:saga", "0", (), FAR_US, self._scenario.policy)
-            self.saga = replace(self.saga, plan=plan, client=session)
+            session = DriverSession(token="t", idle_timeout_us=50 * TICK_US, active_time=0, node=inputs.NOW.node)
+            plan = GrowingPlan("client:saga", "0", (), FAR_US, self._scenario.policy)
+            self.saga = replace(self.saga, plan=plan, session=session)
 
     def __iter__(self):
         """Yield each cause with its decision or refusal. The caller may replace `saga` with an equal one."""
@@ -98,8 +106,8 @@ class History:
             return Adopted(at)
         if roll < (0.08 if calls else 0.3):
             return with_fields(rng.choice(list(inputs.commands(saga, self._scenario))), at=at)
-        if saga.client is not None and rng.random() < (0.1 if saga.failure else 0.55):
-            return ClientRequested(at, self._request())
+        if saga.session is not None and rng.random() < (0.1 if saga.failure else 0.55):
+            return DriverRequested(at, self._request())
         awaited = [each for each in saga.intents if each.awaits_child and each.attempts]
         if awaited and rng.random() < 0.4:
             call = rng.choice(awaited)
@@ -121,7 +129,7 @@ class History:
         if call.direction == "ACTION" and not self.saga.plan.by_name[call.step].best_effort:
             moods += [[OK]] * 10
         answers = self._moods.setdefault((call.method, call.participant), self._rng.choice(moods))
-        is_last = self.saga.client is None and call.step == self.saga.plan.steps[-1].name
+        is_last = self.saga.session is None and call.step == self.saga.plan.steps[-1].name
         return REFUSED_SEALED if is_last and self._rng.random() < 0.7 else self._rng.choice(answers)
 
     def _request(self):

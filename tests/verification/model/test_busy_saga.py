@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from amends_coordinator.core.model.client import AddStep, KeepAlive
+from amends_coordinator.core.model.added_steps import AddStep, KeepAlive
 from amends_coordinator.ports.engine import SagaBusyError, StartRequest
 from tests.support.waiting import eventually
 from tests.verification.model.simulation.node import Node
@@ -28,13 +28,13 @@ def test_busy_is_reported_promptly_after_few_reads():
         step = AddStep(1, Workload().calls[0])
         try:
             await eventually(lambda: owner.serving and other.serving, what="both nodes serve")
-            await owner.spawn(owner.engine.clients.open(start, token="t", idle_timeout_us=IDLE_TIMEOUT_US))
-            await owner.spawn(owner.engine.clients.submit("s", step))
+            await owner.spawn(owner.engine.added_steps.open(start, token="t", idle_timeout_us=IDLE_TIMEOUT_US))
+            await owner.spawn(owner.engine.added_steps.submit("s", step))
             owner.exit()
             other.ledger.load = AsyncMock(side_effect=other.ledger.load)
             for request, deadline_s in ((KeepAlive(1), 1), (step, 4)):
                 with pytest.raises(SagaBusyError):
-                    await asyncio.wait_for(other.engine.clients.submit("s", request), deadline_s)
+                    await asyncio.wait_for(other.engine.added_steps.submit("s", request), deadline_s)
 
             assert other.ledger.load.await_count <= 12
         finally:

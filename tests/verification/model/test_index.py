@@ -10,7 +10,7 @@ from amends_coordinator.core import decide
 from amends_coordinator.core.blocked_calls.outages import waits_only_for_calls
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
-from amends_coordinator.core.model.client import AddedStep, ClientPlan, StepRole
+from amends_coordinator.core.model.added_steps import AddedStep, GrowingPlan, StepRole
 from amends_coordinator.core.model.layered_map import FlatMap
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import StepKind
@@ -123,7 +123,7 @@ def test_every_version_of_a_layered_map_equals_a_dict():
 
 
 def properties(plan):
-    names = [name for name in dir(ClientPlan) if isinstance(getattr(ClientPlan, name), cached_property)]
+    names = [name for name in dir(GrowingPlan) if isinstance(getattr(GrowingPlan, name), cached_property)]
     return {name: getattr(plan, name) for name in names}
 
 
@@ -136,7 +136,7 @@ def test_extended_function_plan_keeps_no_outdated_property():
 
 
 def test_extended_plan_keeps_no_outdated_property():
-    plan = ClientPlan("client:saga", "0", (), 1)
+    plan = GrowingPlan("client:saga", "0", (), 1)
     roles = [StepRole.CALL, StepRole.EFFECT, StepRole.COMMIT, StepRole.ON_COMPENSATED, StepRole.CALL]
     for number, role in enumerate(roles):
         name = f"s{number}"
@@ -160,4 +160,4 @@ def test_sagas_share_a_bounded_number_of_step_plans():
 def test_plan_can_hold_one_step_without_the_earlier_ones():
     """A reader may load a single step of a long saga."""
     late = AddedStep(name="late", role=StepRole.CALL, template=saga_of(step("step")).plan, position=7)
-    assert ClientPlan("client:saga", "0", (), 1).extended([late]).by_name["late"].name == "late"
+    assert GrowingPlan("client:saga", "0", (), 1).extended([late]).by_name["late"].name == "late"

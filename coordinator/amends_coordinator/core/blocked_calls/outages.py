@@ -95,7 +95,7 @@ def waits_only_for_calls(saga: Saga) -> bool:
     if saga.state is SagaState.COMPENSATING:
         return not _delays_older_steps(saga)
     if not saga.plan.has_timers:
-        return saga.client is None or not _has_pending_effect(saga.intents)
+        return saga.session is None or not _has_pending_effect(saga.intents)
     return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
 
 

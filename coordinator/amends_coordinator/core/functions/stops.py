@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core import guards
 from amends_coordinator.core.explanations.assumptions import Assumption
 from amends_coordinator.core.functions.launches import action_named, change_state, state_of
+from amends_coordinator.core.model.added_steps import WITHDRAWN
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import WITHDRAWN
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.instructions import CancelCall
 from amends_coordinator.core.model.states import ACTION, PENDING, Direction, IntentState, Outcome

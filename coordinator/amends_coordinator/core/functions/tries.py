@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.client_driven import plan_of
+from amends_coordinator.core.added_steps import plan_of
 from amends_coordinator.core.explanations.assumptions import assumptions_of_undo
 from amends_coordinator.core.functions.launches import change_state, state_of
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState

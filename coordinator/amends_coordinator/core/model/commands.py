@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from amends_coordinator.core.model.states import Direction, FastStrEnum, Resolution
 
 if TYPE_CHECKING:
+    from amends_coordinator.core.model.added_steps import DriverRequest
     from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.client import ClientRequest
     from amends_coordinator.core.model.events import EventContext
     from amends_coordinator.core.model.ids import DeadLetterId, Instant, StepName
 
@@ -154,7 +154,7 @@ class RelayRequest:
     """Apply the request of a saga function's run at a node that cannot take the saga over."""
 
     at: EventContext
-    request: ClientRequest
+    request: DriverRequest
 
 
 Delivery: TypeAlias = Signal | ReportChildren | DeferAbort

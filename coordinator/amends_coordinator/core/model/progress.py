@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import DECLARED_ROLES, SIGNAL_ROLES, ClientPlan
+from amends_coordinator.core.model.added_steps import DECLARED_ROLES, SIGNAL_ROLES, GrowingPlan
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.core.model.states import ACTION, Direction, IntentState, SagaState
 
@@ -22,8 +22,8 @@ class StepProgress(NamedTuple):
     An action is `QUEUED` only if it has an early signal. A wait that has only ignored signals has not begun.
 
     Attributes:
-        template: The version of a client-driven step's template, or "".
-        role: The `StepRole` of a client-driven step, or "".
+        template: The version of an added step's template, or "".
+        role: The `StepRole` of an added step, or "".
         step: The step's name in its definition or template. For any item of a fan-out, a dot follows.
     """
 
@@ -53,7 +53,7 @@ def progress_of(saga: Saga, period: int) -> SagaProgress:
         return [call.state.value if call else "" for call in calls]
 
     plan = saga.plan
-    if isinstance(plan, ClientPlan):
+    if isinstance(plan, GrowingPlan):
         added = plan.added.values()
         steps = [
             StepProgress(step.template.version, step.role.value, step.template_step, *states(step.name))

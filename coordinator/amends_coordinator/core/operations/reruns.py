@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.core.model.client import FunctionPlan
+from amends_coordinator.core.model.added_steps import FunctionPlan
 from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.links import Original, derived_id
 from amends_coordinator.core.model.plan import SignalPlan, UndoOnlyPlan

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.client_driven import effect_deadline, idle_due_time, is_idle, restart_idle_timeout
+from amends_coordinator.core.added_steps import idle_due_time, is_idle, restart_idle_timeout
+from amends_coordinator.core.client_driven import effect_deadline
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.explanations.assumptions import Assumption, with_assumption
 from amends_coordinator.core.functions.launches import replace_run
@@ -63,8 +64,8 @@ def resume_paused(saga: Saga, paused_time: Instant, at: EventContext) -> Decisio
     draft.saga = with_doubt(draft.saga)
     # An older node does not know the flags that a restore leaves on the session and the intents.
     draft.require_format(RECOVERY_FORMAT)
-    if saga.client is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
-        draft.change(client=replace(saga.client, restored=True))
+    if saga.session is not None and (guards.abort_applies(saga) or guards.pivot_is_open(saga)):
+        draft.change(session=replace(saga.session, restored=True))
     restart_idle_timeout(draft)
 
     for stored in saga.intents:
@@ -140,9 +141,9 @@ def missing_client_times(draft: Draft) -> list[Instant]:
 
 def stop_awaiting_client(draft: Draft) -> None:
     """Close the dead letter once a restored saga is committing or rolling back."""
-    session = draft.saga.client
+    session = draft.saga.session
     if session is not None and session.restored:
-        draft.change(client=replace(session, restored=False))
+        draft.change(session=replace(session, restored=False))
         for letter in filter(guards.letter_is_open, _missing_client_letters(draft)):
             draft.close_dead_letter(letter)
 

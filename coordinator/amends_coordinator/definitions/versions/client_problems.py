@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from amends._shared.payloads.rules import class_rules, field_name
-from amends_coordinator.core.model.client import CALL_ROLES, SIGNAL_ROLES
+from amends_coordinator.core.model.added_steps import CALL_ROLES, SIGNAL_ROLES
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.definitions.versions.differences import changed_defaults, refused_differences
 from amends_coordinator.definitions.versions.problems import Problem, source_of
@@ -87,7 +87,7 @@ def child_output_problems(reads: Iterable[Path], child: DeclaredSaga) -> Iterato
 
 
 def resume_problems(step: StepProgress, stored: MethodDescriptor, own: MethodDescriptor) -> Iterator[Problem]:
-    """Compare two versions of the method of a client-driven step. A resumed client repeats the step."""
+    """Compare two versions of the method of an added step. A replay or a resumed client repeats the step."""
     for field in changed_defaults(stored.input_type, own.input_type):
         yield Problem(field, _CHANGED_DEFAULT.format(field=field))
     if step.role in CALL_ROLES and step.action in ANSWERED:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from amends._shared.payloads.marks import attach
 from amends.v1 import code_changes_pb2
 from amends.v1.annotations_pb2 import PayloadField
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import ACTION, Direction
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from msgspec.structs import replace
 
-from amends_coordinator.core.client_driven import is_repeat
-from amends_coordinator.core.model.client import StepRole
+from amends_coordinator.core.added_steps import is_repeat
+from amends_coordinator.core.model.added_steps import StepRole
+from amends_coordinator.definitions.added_steps import RequestedSteps
 from amends_coordinator.definitions.catalog import Catalog
-from amends_coordinator.definitions.client_driven import RequestedSteps
 from amends_coordinator.definitions.plans import as_stored
 
 if TYPE_CHECKING:

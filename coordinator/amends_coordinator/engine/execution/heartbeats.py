@@ -38,7 +38,7 @@ class Heartbeats:
 
     def record(self, saga: Saga, at: EventContext, *, wait_s: float) -> bool:
         """Count the client as active for the next `wait_s` seconds. Return False if its idle timeout has expired."""
-        session = saga.client
+        session = saga.session
         known = self._latest.get(saga.id)
         if session is None:
             return False
@@ -58,7 +58,7 @@ class Heartbeats:
 
     def applied(self, stored: StoredSaga) -> StoredSaga:
         """Return a loaded saga with its latest heartbeat."""
-        session = stored.saga.client
+        session = stored.saga.session
         if session is None:
             return stored
         known = self._latest.get(stored.saga.id)
@@ -66,4 +66,4 @@ class Heartbeats:
             return stored
         active_time = max(session.active_time, min(known.active_time, self._clock.now()))
         session = replace(session, active_time=active_time)
-        return replace(stored, saga=replace(stored.saga, client=session))
+        return replace(stored, saga=replace(stored.saga, session=session))

@@ -69,7 +69,7 @@ class SagaWriter:
         self.stored = StoredSaga(saga=saga, version=stored.version, owner=context.node, waits_for=stored.waits_for)
         self.definition = definition
         self.loaded_s = -math.inf
-        self._step_bytes = 0 if saga.client is None else added_step_bytes(saga)
+        self._step_bytes = 0 if saga.session is None else added_step_bytes(saga)
         self._context = context
         self._relatives = relatives
         self._admission = admission

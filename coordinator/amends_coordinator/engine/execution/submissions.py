@@ -1,4 +1,4 @@
-"""Serves the requests of a client-driven saga's client, one at a time, between the saga's other events."""
+"""Serves the requests of the run or client that adds a saga's steps, one at a time, between the saga's other events."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
-from amends_coordinator.core.client_driven import has_live_run
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.added_steps import has_live_run
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.commands import CommandRefusedError
-from amends_coordinator.core.model.events import ClientRequested
+from amends_coordinator.core.model.events import DriverRequested
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 
 if TYPE_CHECKING:
-    from amends_coordinator.core.model.client import ClientRequest
+    from amends_coordinator.core.model.added_steps import DriverRequest
     from amends_coordinator.core.model.events import Event
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.engine.execution.context import ExecutionContext
@@ -37,7 +37,7 @@ class Decider(Protocol):
 class Submission(Struct, frozen=True):
     """A client's request that waits for the executor."""
 
-    request: ClientRequest
+    request: DriverRequest
     result: asyncio.Future[StoredSaga | None]
 
     def abandon(self) -> None:
@@ -106,12 +106,12 @@ class Submissions:
             if not result.done():
                 result.set_result(stored)
 
-    async def _decide(self, executor: Decider, request: ClientRequest) -> None:
+    async def _decide(self, executor: Decider, request: DriverRequest) -> None:
         """Decide a request. If it writes nothing, check the version, because the executor's copy may be stale."""
         while True:
             version = executor.stored.version
             try:
-                await executor.decide(ClientRequested(self._context.event_context(), request))
+                await executor.decide(DriverRequested(self._context.event_context(), request))
                 if executor.stored.version != version or await self._is_current(executor.stored):
                     return
             except CommandRefusedError:

@@ -1,4 +1,4 @@
-"""Bounds the open client-driven sagas that stay in memory only to wait for their client's next request.
+"""Bounds the sagas that stay in memory only to wait for the next request of their function's run or their client.
 
 Keeping a saga saves a ledger read of all its steps. It is never needed for correctness: a saga that has left is loaded
 by its next request, or by the sweeper when it is due.

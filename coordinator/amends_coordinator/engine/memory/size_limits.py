@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import ClientPlan, StepRole
+from amends_coordinator.core.model.added_steps import GrowingPlan, StepRole
 from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import Instant, StepName, declared_name, item_name
 from amends_coordinator.core.model.plan import MAX_ITEMS, ForEachPlan, UnreadableResponseError
@@ -23,7 +23,7 @@ from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.core.model.client import AddedStep
+    from amends_coordinator.core.model.added_steps import AddedStep
     from amends_coordinator.core.model.plan import StepPlan
     from amends_coordinator.core.model.saga import Intent, Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
@@ -56,7 +56,7 @@ class SizeLimits:
             BindingError: The request cannot be built. A large one is refused before it is built.
         """
         is_large = False
-        if saga.client is not None or definition.largest_growth(stored_bytes) > UNMEASURED_BYTES:
+        if saga.session is not None or definition.largest_growth(stored_bytes) > UNMEASURED_BYTES:
             size = definition.size_of(intent.step, intent.direction)
             if size is not None and size.request_bytes(saga, intent.step, measure=False) > UNMEASURED_BYTES:
                 least_bytes = size.request_bytes(saga, intent.step, measure=True)
@@ -101,10 +101,10 @@ class SizeLimits:
         if saga.state is not RUNNING or self._is_exempt(saga):
             return
         # A client's steps were checked when it added them, and its commit must finish unless it copies much.
-        if saga.client is not None and saga.point_of_no_return_passed and built_bytes <= self.payload_bytes:
+        if saga.session is not None and saga.point_of_no_return_passed and built_bytes <= self.payload_bytes:
             return
 
-        if saga.client is not None or declared_name(action.step) in definition.plan.forward_only:
+        if saga.session is not None or declared_name(action.step) in definition.plan.forward_only:
             problem = self._problem(own_bytes=0, total_bytes=stored_bytes)
         else:
             problem = self._problem(own_bytes=stored_bytes, total_bytes=0)
@@ -114,8 +114,8 @@ class SizeLimits:
             raise BindingError(problem)
 
     def check_added_steps(self, saga: Saga, new: Sequence[AddedStep]) -> None:
-        """Raise `CommandRefusedError` if a client-driven saga, which already includes the `new` steps, is too large."""
-        if self._is_exempt(saga) or not isinstance(saga.plan, ClientPlan) or new[0].role is StepRole.COMMIT:
+        """Raise `CommandRefusedError` if a saga, which already includes the `new` steps, is too large."""
+        if self._is_exempt(saga) or not isinstance(saga.plan, GrowingPlan) or new[0].role is StepRole.COMMIT:
             return
         stored_bytes = saga.payload_bytes
         later_bytes = 0

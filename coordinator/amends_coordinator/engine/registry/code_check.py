@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from amends._shared.threads import to_thread
 from amends.v1.registry_service_pb2 import Incompatibility
 from amends.v1.saga_definition_pb2 import Call, Step
-from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.core.model.added_steps import TEMPLATE_NAME
 from amends_coordinator.core.model.ids import DefinitionVersion, StepName
 from amends_coordinator.core.model.progress import SagaProgress
 from amends_coordinator.core.model.states import Direction, SagaState
-from amends_coordinator.definitions.client_driven import EFFECT_METHOD
+from amends_coordinator.definitions.added_steps import EFFECT_METHOD
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.versions.client_problems import (

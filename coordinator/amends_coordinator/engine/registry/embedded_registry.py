@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends_coordinator.definitions.client_driven import EFFECT_METHOD
+from amends_coordinator.definitions.added_steps import EFFECT_METHOD
 from amends_coordinator.definitions.compiled import parse_definition
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
 from amends_coordinator.definitions.protobuf.descriptors import services_of

@@ -20,7 +20,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from amends._shared.threads import to_thread
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.auth.principals import Principal, Role
-from amends_coordinator.core.model.client import TEMPLATE_NAME
+from amends_coordinator.core.model.added_steps import TEMPLATE_NAME
 from amends_coordinator.definitions.compiled import calls_of, parse_definition
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.protobuf.descriptors import readable_files, set_digest

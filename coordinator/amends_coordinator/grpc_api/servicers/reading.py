@@ -14,7 +14,7 @@ from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.auth.redaction import may_be_masked
 from amends_coordinator.core.functions.signals import reply_step
-from amends_coordinator.core.model.client import REPLY_INFIX, FunctionPlan
+from amends_coordinator.core.model.added_steps import REPLY_INFIX, FunctionPlan
 from amends_coordinator.core.model.ids import StepName, declared_name
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.states import ACTION, RUNNING
@@ -200,11 +200,11 @@ class SagaReader:
         return response
 
     async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
-        """Refuse a wait that could never return a response. A client-driven saga may add any step later."""
+        """Refuse a wait that could never return a response. A driver may add any step later."""
         stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=0))
         plan = stored.saga.plan
         checks = Checks()
-        if stored.saga.client is None and stored.purged is None:
+        if stored.saga.session is None and stored.purged is None:
             names = [forward_step.name for forward_step in plan.steps]
             declared = plan.by_name[declared_name(step)] if declared_name(step) in names else None
             is_item = "." in step

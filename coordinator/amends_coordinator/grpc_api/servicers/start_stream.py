@@ -1,8 +1,10 @@
-"""`amends.internal.v1alpha1.StartService`: batched starts and client-driven requests on one stream.
+"""`amends.internal.v1alpha1.StartService`: batched starts and drivers' requests on one stream.
+
+A driver is the run of a saga function, or the client of a client-driven saga.
 
 Each request has the admission, validation, errors, deadline and cancellation of a unary call. Memory is bounded in both
 directions: reading pauses while a client exceeds its capacity, and responses beyond `UNREAD_BYTES` are replaced by a
-marker that makes the client repeat the call. Client-driven requests beyond `RECEIVED_BYTES` get the same marker.
+marker that makes the client repeat the call. Drivers' requests beyond `RECEIVED_BYTES` get the same marker.
 So does a large request while others wait for memory, because a unary call can wait unread.
 
 A client sends a step's descriptors once, and then only their digest. The cache holds plain bytes, under the principal
@@ -11,7 +13,7 @@ transfer: the step is validated and authorized as if the request held the descri
 
 A stream ends when the client disconnects, or when all responses are sent after a half-close or during shutdown.
 
-The response to a client-driven request is lean: an intent has its state and response, but no request, attempts or
+The response to a driver's request is lean: an intent has its state and response, but no request, attempts or
 times.
 """
 
@@ -33,7 +35,7 @@ from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.message_budget import SMALL_BYTES
 from amends_coordinator.grpc_api.response_size import to_bytes
-from amends_coordinator.grpc_api.servicers.client_driven import Batched
+from amends_coordinator.grpc_api.servicers.step_templates import Batched
 from amends_coordinator.grpc_api.trace_context import NO_TRACE, trace_context
 from amends_coordinator.grpc_api.validation import InvalidRequestError
 from amends_coordinator.sizes import DESCRIPTOR_CACHE_BYTES
@@ -44,7 +46,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
-    from amends_coordinator.grpc_api.servicers.client_driven import ClientDrivenService
+    from amends_coordinator.grpc_api.servicers.saga_service import SagaService
     from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.grpc_api.trace_context import TraceContext
 
@@ -58,7 +60,7 @@ RECEIVED_BYTES = 16 << 20
 ENTRY_BYTES = 512  # the overhead of a cache entry
 YIELD_EVERY = 32  # requests accepted before other tasks get to run
 
-CLIENT_DRIVEN_METHODS: dict[int, tuple[str, type[Message]]] = {
+DRIVER_METHODS: dict[int, tuple[str, type[Message]]] = {
     pb.METHOD_OPEN_SAGA: ("OpenSaga", api.OpenSagaRequest),
     pb.METHOD_EXECUTE_STEP: ("ExecuteStep", api.ExecuteStepRequest),
     pb.METHOD_ANNOUNCE_STEP: ("AnnounceStep", api.AnnounceStepRequest),
@@ -74,20 +76,20 @@ _Work: TypeAlias = "Callable[[], Awaitable[Message | bytes]]"
 
 
 class StartStreams:
-    """Serves the streams of all clients. Without `client_driven`, they carry only starts."""
+    """Serves the streams of all clients. Without `saga_service`, they carry only starts."""
 
     def __init__(
         self,
         starts: StartHandler,
         boundary: RequestBoundary,
         *,
-        client_driven: ClientDrivenService | None = None,
+        saga_service: SagaService | None = None,
         admit: Admit | None = None,
         capacity: int = CAPACITY,
     ) -> None:
         self.starts = starts
         self.boundary = boundary
-        self.client_driven = client_driven
+        self.saga_service = saga_service
         self.admit = admit
         self.capacity = capacity
         self.descriptors: LRUCache[tuple[str, bytes], DescriptorSet] = LRUCache(DESCRIPTOR_CACHE_BYTES, _entry_bytes)
@@ -136,7 +138,7 @@ class _Stream(ServerStream[_Result]):
     async def run(self) -> None:
         """Send the handshake, then exchange frames. Raises `InvalidRequestError` for a malformed frame."""
         hello = pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=self._capacity)
-        hello.client_driven = self._shared.client_driven is not None
+        hello.client_driven = self._shared.saga_service is not None
         await self._serve(hello.SerializeToString(), self._boundary.tracker.closed)
 
     async def _receive(self, data: bytes) -> None:
@@ -166,16 +168,16 @@ class _Stream(ServerStream[_Result]):
         if not message.method:
             work = partial(self._start, data, trace_context(headers) if headers else NO_TRACE)
             name = "StartSaga"
-        elif (call := self._client_driven_call(message, data, headers)) is not None:
+        elif (call := self._driver_request(message, data, headers)) is not None:
             work = call
-            name, _ = CLIENT_DRIVEN_METHODS[message.method]
+            name, _ = DRIVER_METHODS[message.method]
         else:
             return
 
         deadline_s = self._loop.time() + message.timeout_ms / 1_000
         self._spawn(start_id, self._run(start_id, name, work, len(data)), deadline_s, name)
 
-    def _client_driven_call(self, message: pb.Start, data: bytes, headers: tuple[tuple[str, str], ...]) -> _Work | None:
+    def _driver_request(self, message: pb.Start, data: bytes, headers: tuple[tuple[str, str], ...]) -> _Work | None:
         """Return a request's work, or None if it has been answered. Descriptors are cached before the next request."""
         cache = self._shared.descriptors
         descriptors = None
@@ -190,7 +192,7 @@ class _Stream(ServerStream[_Result]):
                 return None
 
         self._received_bytes += message.ByteSize()
-        is_served = self._shared.client_driven is not None and message.method in CLIENT_DRIVEN_METHODS
+        is_served = self._shared.saga_service is not None and message.method in DRIVER_METHODS
         if descriptors is not None and self._received_bytes <= RECEIVED_BYTES:
             # A waiting request keeps its descriptors in memory, even after the cache has evicted them.
             if descriptors.digest not in self._used_digests:
@@ -233,10 +235,10 @@ class _Stream(ServerStream[_Result]):
         return self._shared.starts.start(parse_request(api.StartSagaRequest, data), trace)
 
     async def _drive(self, method: int, data: bytes, batched: Batched) -> Message | bytes:
-        name, request_class = CLIENT_DRIVEN_METHODS[method]
+        name, request_class = DRIVER_METHODS[method]
         if self._shared.admit is not None:
             await self._shared.admit(f"{SAGA_SERVICE}/{name}", data, self._context)
-        method_of_service = getattr(self._shared.client_driven, name)
+        method_of_service = getattr(self._shared.saga_service, name)
         response: Message | bytes = await method_of_service(parse_request(request_class, data), batched)
         return response
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import accept_abort
-from amends_coordinator.core.model.client import FunctionPlan
+from amends_coordinator.core.model.added_steps import FunctionPlan
 from amends_coordinator.core.model.ids import DeadLetterId, Instant, SagaId, declared_name
 from amends_coordinator.core.model.saga import ACCEPTS_SIGNAL, RECOVERY_FORMAT, DeadLetter, IndexedIntents
 from amends_coordinator.core.model.states import SagaState
@@ -73,7 +73,7 @@ class MemoryOperatorStore(MemoryAccess):
         if record is None:
             return None
         saga = record.stored.saga
-        if driver and (saga.client is None or saga.client.driver != driver):
+        if driver and (saga.session is None or saga.session.driver != driver):
             return AbortResult(accepted=False, stored=outline(self._readable(record.stored)))
 
         runs = [record]
@@ -275,7 +275,7 @@ def _merged_signal(saga: Saga, write: Write) -> Saga | None:
     if old is not None and (old.state not in ACCEPTS_SIGNAL or old.response is not None):
         return None
     if isinstance(saga.plan, FunctionPlan):
-        if not write.is_in_same_run(saga.client):
+        if not write.is_in_same_run(saga.session):
             return None
         # The run may have added steps since the decision chose a position.
         step = replace(write.steps[0], position=len(saga.plan.added))

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from amends._shared.repair import LOCK_CHAIN_LIMIT
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.client import AddedStep, ClientPlan, FunctionPlan
+from amends_coordinator.core.model.added_steps import AddedStep, FunctionPlan, GrowingPlan
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant, NodeId, SagaId
 from amends_coordinator.core.model.locks import Blocker, LockId
 from amends_coordinator.core.model.plan import StoredDefinition
@@ -257,7 +257,7 @@ class MemoryAccess:
     def _readable(self, stored: StoredSaga) -> StoredSaga:
         saga = stored.saga
         plan = saga.plan
-        if not isinstance(plan, ClientPlan):
+        if not isinstance(plan, GrowingPlan):
             saga = replace(saga, plan=self._plan(plan.name, plan.version))
         if not (plan.lock_names or saga.attention_required):
             return replace(stored, saga=saga)
@@ -292,12 +292,12 @@ def outline(stored: StoredSaga) -> StoredSaga:
     """Empty the payloads that a SQL ledger would not read. See `Ledger.load_outline`."""
     saga = stored.saga
     plan = stored.saga.plan
-    steps = plan.added.values() if isinstance(plan, ClientPlan) else ()
+    steps = plan.added.values() if isinstance(plan, GrowingPlan) else ()
     omitted_bytes = sum(map(_omitted_bytes, (*saga.intents, *saga.dead_letters, *steps)))
     if omitted_bytes <= SMALL_SAGA_BYTES:
         return stored
 
-    if isinstance(plan, ClientPlan):
+    if isinstance(plan, GrowingPlan):
         emptied_steps = {step.name: _emptied(step) for step in steps}
         plan = dataclasses.replace(plan, added=plan.added.updated(emptied_steps))
     omitted_intents = {intent.key: size for intent in saga.intents if (size := _omitted_bytes(intent))}
@@ -332,17 +332,17 @@ def purged(record: Record) -> StoredSaga:
     plan = saga.plan
     if isinstance(plan, FunctionPlan):
         plan = FunctionPlan.of(plan.declared)
-    elif isinstance(plan, ClientPlan):
-        plan = ClientPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
+    elif isinstance(plan, GrowingPlan):
+        plan = GrowingPlan(plan.name, plan.version, (), plan.timeout_us, plan.failure_policy)
 
-    session = saga.client
+    session = saga.session
     if session is not None and session.function is not None:
         session = replace(session, function=replace(session.function, status=""))
 
     emptied = replace(
         saga,
         plan=plan,
-        client=session,
+        session=session,
         input=b"",
         output=None,
         labels=MappingProxyType({}),
@@ -365,7 +365,7 @@ def merged(old: Saga, write: Write) -> Saga:
     new = write.saga
     return replace(
         new,
-        plan=old.plan.extended(write.steps) if write.steps and isinstance(old.plan, ClientPlan) else old.plan,
+        plan=old.plan.extended(write.steps) if write.steps and isinstance(old.plan, GrowingPlan) else old.plan,
         input=old.input,
         labels=old.labels,
         created_time=old.created_time,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from cachetools import TTLCache
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.client import ClientPlan
+from amends_coordinator.core.model.added_steps import GrowingPlan
 from amends_coordinator.core.model.ids import SagaId
 from amends_coordinator.core.model.saga import Saga, key_of
 from amends_coordinator.ports.ledger import Write
@@ -91,7 +91,7 @@ def _rows_at(versions: _Versions, version: int) -> Saga | None:
     if previous is None or step.name in previous.plan.by_name:
         return None
 
-    assert isinstance(previous.plan, ClientPlan)
+    assert isinstance(previous.plan, GrowingPlan)
     plan = previous.plan.extended([replace(step, position=len(previous.plan.added))])
     intents = previous.intents.updated({key_of(signal): signal})
     merged = replace(previous, plan=plan, intents=intents)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends._shared.saga_functions import FUNCTION_SILENT
 from amends_coordinator.core.guards import REFUSALS
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome
 from amends_coordinator.ports.ledger.deployments import CODE_MISMATCH
 from amends_coordinator.ports.ledger.queues import QueueName

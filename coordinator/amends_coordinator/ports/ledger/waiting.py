@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends_coordinator.core.model.client import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.saga import ON_HOLD
 from amends_coordinator.core.model.states import IntentState
 

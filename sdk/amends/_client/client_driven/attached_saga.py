@@ -6,10 +6,10 @@ import asyncio
 from contextlib import suppress
 from datetime import timedelta
 
+from amends._client.added_steps.session import Session
+from amends._client.added_steps.step_requests import StepRequests
 from amends._client.client_driven.driven_saga import DrivenSaga, outcome_of
 from amends._client.client_driven.effect import CLEANUP_TIMEOUT_S
-from amends._client.client_driven.session import Session
-from amends._client.client_driven.step_requests import StepRequests
 from amends._client.handle import OUTCOMES
 from amends.errors import AmendsError
 from amends.v1.saga_pb2 import Saga

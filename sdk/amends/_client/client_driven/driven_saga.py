@@ -11,11 +11,8 @@ from typing import Any, Literal, Self, Unpack, cast, overload
 
 import grpc
 
-from amends._client.arguments import either
-from amends._client.client_driven.effect import shorten
-from amends._client.client_driven.known_steps import KnownSteps
-from amends._client.client_driven.session import Session
-from amends._client.client_driven.step_requests import (
+from amends._client.added_steps.session import Session
+from amends._client.added_steps.step_requests import (
     ActionOptions,
     CallOptions,
     DeferredStep,
@@ -26,6 +23,8 @@ from amends._client.client_driven.step_requests import (
     StepRequests,
     bound_call,
 )
+from amends._client.arguments import either, shorten
+from amends._client.client_driven.known_steps import KnownSteps
 from amends._client.handle import (
     action_intent,
     commit_of,

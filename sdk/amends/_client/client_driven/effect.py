@@ -14,14 +14,13 @@ from uuid import uuid4
 import grpc
 from opentelemetry import trace
 
-from amends._client.arguments import pack
-from amends._client.client_driven.session import Session
-from amends._client.client_driven.step_requests import Prepared, method_and_request
+from amends._client.added_steps.session import Session
+from amends._client.added_steps.step_requests import Prepared, method_and_request
+from amends._client.arguments import pack, shorten
 from amends._client.handle import action_intent, unpack
 from amends._definition.calls.methods import Call, Method
 from amends._definition.payloads import to_repeatable
 from amends._inference.database_writes import DatabaseWrites
-from amends._shared.formats import escape
 from amends._shared.tracing import record_exception, wants_exception_details
 from amends.errors import (
     AmendsError,
@@ -315,11 +314,6 @@ def describe(error: BaseException) -> str:
     if isinstance(error, AmendsError):
         return shorten(f"{type(error).__name__}: {error}")
     return shorten(type(error).__name__)
-
-
-def shorten(reason: object) -> str:
-    """Cut a reason to the API's 512 bytes, so that its length never prevents a rollback."""
-    return escape(str(reason)[:512]).encode()[:512].decode(errors="ignore")
 
 
 def _rejected(step: str, message: str) -> StepRejected:

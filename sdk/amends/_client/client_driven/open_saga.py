@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, Unpack, cast
 
+from amends._client.added_steps.session import Session
+from amends._client.added_steps.step_requests import EffectOptions, StepRequests
 from amends._client.arguments import either
 from amends._client.client_driven.driven_saga import DrivenSaga
 from amends._client.client_driven.effect import CLEANUP_TIMEOUT_S, Effects, SagaEffect, U, describe, watched
-from amends._client.client_driven.session import Session
-from amends._client.client_driven.step_requests import EffectOptions, StepRequests
 from amends._client.handle import (
     rollback_error,
 )

@@ -9,12 +9,7 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from typing import Any, Generic, Literal, TypeVar, Unpack, overload
 
-from amends._client.arguments import either
-from amends._client.client_driven.attached_saga import AttachedSaga
-from amends._client.client_driven.driven_saga import DrivenSaga
-from amends._client.client_driven.effect import SagaEffect, U, watched
-from amends._client.client_driven.open_saga import OpenSaga
-from amends._client.client_driven.step_requests import (
+from amends._client.added_steps.step_requests import (
     ActionOptions,
     CallOptions,
     DeferredStep,
@@ -24,6 +19,11 @@ from amends._client.client_driven.step_requests import (
     SagaReferences,
     bound_call,
 )
+from amends._client.arguments import either
+from amends._client.client_driven.attached_saga import AttachedSaga
+from amends._client.client_driven.driven_saga import DrivenSaga
+from amends._client.client_driven.effect import SagaEffect, U, watched
+from amends._client.client_driven.open_saga import OpenSaga
 from amends._client.loop_thread import Runner
 from amends._definition.calls.methods import Call, Compensation, MethodLike, MethodOrCall
 from amends._definition.parameters import NO_INPUT

@@ -17,7 +17,7 @@ from google.adk.tools.tool_confirmation import ToolConfirmation
 from google.genai import types
 from pydantic import Field
 
-from amends._client.client_driven.step_requests import DeferOptions
+from amends._client.added_steps.step_requests import DeferOptions
 from amends._client.handle import action_intent, unpack
 from amends._definition.payloads import from_message
 from amends.adk._actions.approvals import check_unedited

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from amends._client.added_steps.step_requests import CallOptions
 from amends._client.arguments import pack
-from amends._client.client_driven.step_requests import CallOptions
 from amends._client.handle import unpack
 from amends._definition.calls.methods import with_declared
 from amends._definition.decorators.python_steps import FunctionStep

@@ -35,7 +35,7 @@ from langgraph.errors import is_invalid_resume
 from langgraph.pregel import Pregel
 from langgraph.types import Command
 
-from amends._client.client_driven.session import is_open
+from amends._client.added_steps.session import is_open
 from amends.errors import SagaNotFoundError
 from amends.langgraph._internals import (
     CHECKPOINTER_KEY,

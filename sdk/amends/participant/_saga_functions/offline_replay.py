@@ -7,7 +7,7 @@ from datetime import UTC
 from functools import partial
 from typing import Any, NoReturn, TypeAlias
 
-from amends._client.client_driven.step_requests import StepRequests
+from amends._client.added_steps.step_requests import StepRequests
 from amends._client.handle import unpack
 from amends._definition.declared.steps import StepKind
 from amends._definition.decorators.saga_functions import SagaFunction

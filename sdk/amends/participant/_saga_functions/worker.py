@@ -11,8 +11,8 @@ from typing import Any, TypeAlias
 
 from opentelemetry import context as telemetry_context
 
-from amends._client.client_driven.session import Session
-from amends._client.client_driven.step_requests import StepRequests
+from amends._client.added_steps.session import Session
+from amends._client.added_steps.step_requests import StepRequests
 from amends._client.rpc.transport import Transport
 from amends._connection.channel import Backoff
 from amends._definition.decorators.saga_functions import SagaFunction

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.client import TEMPLATE_NAME, AddedStep, ClientPlan, ClientSession, StepRole
+from amends_coordinator.core.model.added_steps import TEMPLATE_NAME, AddedStep, DriverSession, GrowingPlan, StepRole
 from amends_coordinator.core.model.reports import Progress
 from amends_coordinator.core.model.saga import NO_INTENTS, IndexedIntents
 from amends_coordinator.core.model.states import IntentState
@@ -73,7 +73,7 @@ async def test_open_calls_come_with_the_open_dead_letters(ledger):
 
 def client_plan_of(definition):
     if definition.name != TEMPLATE_NAME:
-        return ClientPlan(definition.name, definition.version, (), 1)
+        return GrowingPlan(definition.name, definition.version, (), 1)
     plan = plan_of(definition)
     return dataclasses.replace(plan, steps=(dataclasses.replace(plan.steps[0], name="step"),))
 
@@ -81,8 +81,8 @@ def client_plan_of(definition):
 async def test_outline_omits_the_large_requests_of_client_steps(storage):
     ledger = await opened(storage, plans=client_plan_of)
     template = await ledger.put_definition(dataclasses.replace(DEFINITION, name=TEMPLATE_NAME))
-    session = ClientSession(token="t", idle_timeout_us=1, active_time=START, node=NODE)
-    value = replace(saga("s"), plan=client_plan_of(DEFINITION), client=session, intents=NO_INTENTS)
+    session = DriverSession(token="t", idle_timeout_us=1, active_time=START, node=NODE)
+    value = replace(saga("s"), plan=client_plan_of(DEFINITION), session=session, intents=NO_INTENTS)
     await ledger.start(new(value))
     small = AddedStep(
         name="small", role=StepRole.CALL, template=client_plan_of(template), request=b"12", only_reads=True

@@ -10,7 +10,7 @@ import pytest
 import amends
 from amends import Committed, Compensated, CompensationFailed, DefinitionError, SagaCompensated, StepRejected
 from amends.v1.saga_pb2 import Saga
-from amends_coordinator.engine.client_driven import ClientRunner
+from amends_coordinator.engine.added_steps import AddedStepEngine
 from amends_coordinator.ports.engine import SagaBusyError
 from tests.support.client.orders import STEPS, Item, Receipt, drop, place_order, take
 from tests.support.client.rehearsed import raised, with_store
@@ -84,7 +84,7 @@ async def test_slow_code_slow_steps_and_restarts_roll_nothing_back(client, store
 
 @with_store
 async def test_requests_are_retried_while_another_node_holds_the_saga(client, store):
-    submit = ClientRunner.submit
+    submit = AddedStepEngine.submit
     is_busy = cycle([True, False])
 
     async def sometimes_busy(*args):
@@ -92,7 +92,7 @@ async def test_requests_are_retried_while_another_node_holds_the_saga(client, st
             raise SagaBusyError("busy")
         return await submit(*args)
 
-    with patch.object(ClientRunner, "submit", sometimes_busy):
+    with patch.object(AddedStepEngine, "submit", sometimes_busy):
         await place_order(client, store)
     assert store.log == list(STEPS)
 

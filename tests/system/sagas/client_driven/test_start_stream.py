@@ -18,7 +18,7 @@ from amends import (
     SyncSagaClient,
     method,
 )
-from amends._client.client_driven.step_requests import RollbackReferences, StepRequests
+from amends._client.added_steps.step_requests import RollbackReferences, StepRequests
 from amends._client.rpc import starts
 from amends._definition.calls.unused_calls import UnusedCalls
 from amends.internal.v1alpha1.start_service_pb2 import End

@@ -18,19 +18,19 @@ from msgspec.structs import replace
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.client_driven import is_abandoned
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import (
+from amends_coordinator.core.model.added_steps import (
     AddedStep,
     AddStep,
-    ClientPlan,
-    ClientSession,
     Commit,
+    DriverSession,
+    GrowingPlan,
     Report,
     Resume,
     StepRole,
 )
+from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.commands import CommandRefusedError, ResolveDeadLetter, RetryDeadLetter, Terminate
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, ClientRequested, EventContext, Started, Woken
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverRequested, EventContext, Started, Woken
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import ACTION, Direction, FailurePolicy, OnUnknown, Outcome, Resolution
 from amends_coordinator.core.operations.command_rules import decide_command
@@ -106,7 +106,7 @@ class State(NamedTuple):
 
     def key(self):
         saga = self.saga
-        session = self.saga.client
+        session = self.saga.session
         return (
             (saga.state, saga.abort_requested, session.driver, session.committing, self.faults_left, self.depends),
             saga.due_time and max(0, saga.due_time - self.at.now),
@@ -141,9 +141,9 @@ def explore_client(scenario):
 def first_state(scenario, *, timeout_us, **changes):
     """Return a saga that was just opened. `changes` are fields of the saga."""
     at = EventContext(0, "node")
-    session = ClientSession(token="first", idle_timeout_us=IDLE_US, active_time=0, node=at.node)
-    plan = ClientPlan("client:saga", "0", (), timeout_us, scenario.policy)
-    saga = replace(saga_of(), plan=plan, client=session, **changes)
+    session = DriverSession(token="first", idle_timeout_us=IDLE_US, active_time=0, node=at.node)
+    plan = GrowingPlan("client:saga", "0", (), timeout_us, scenario.policy)
+    saga = replace(saga_of(), plan=plan, session=session, **changes)
     return State(decide(saga, Started(at)).saga, at, scenario.faults)
 
 
@@ -160,8 +160,8 @@ def moves(scenario, state):
 def _client_moves(scenario, state):
     """Yield the cost, the event and the sending driver of each request."""
     saga = state.saga
-    yield 1, ClientRequested(state.at, Resume("second")), 0
-    for driver in range(1, saga.client.driver + 1):
+    yield 1, DriverRequested(state.at, Resume("second")), 0
+    for driver in range(1, saga.session.driver + 1):
         request_id = f"r{driver}" * scenario.request_ids
         requests = [(0, Commit(driver)), (0, Commit(driver, COMMIT_STEPS)), (1, Commit(driver, unproven=True))]
         for number, letter in enumerate(scenario.shape[: len(saga.plan.added) + 1]):
@@ -177,7 +177,7 @@ def _client_moves(scenario, state):
                 requests += _reports(name, request_id)
             elif _is_settled(saga, name):  # a block that ignores the recorded outcome
                 requests += _reports(name, "")
-        yield from ((cost, ClientRequested(state.at, request), driver) for cost, request in requests)
+        yield from ((cost, DriverRequested(state.at, request), driver) for cost, request in requests)
 
 
 def _reports(name, request_id):
@@ -215,7 +215,7 @@ def _effect_violations(before, after, event, sender):
         was, now = (each.saga.intent(request.step, ACTION) for each in (before, after))
         if was != now:
             yield "S5: the failure of an earlier attempt ended a later one"
-    commits = saga.client.committing and not before.saga.client.committing
+    commits = saga.session.committing and not before.saga.session.committing
     if commits and any(each.reason == "LATE_REPORT" and each.closed_time is None for each in saga.dead_letters):
         yield "S3: a commit was accepted after contradicting reports"
 
@@ -288,13 +288,13 @@ def _decisions(scenario, before, event):
 def saga_violations(before, after, event):
     saga = after.saga
     request = getattr(event, "request", None)
-    commits = saga.client.committing and not before.client.committing
+    commits = saga.session.committing and not before.session.committing
     yield from after.queue_violations
     if before.state.ended and saga.state is not before.state:
         yield "S8: a final state changed"
-    if isinstance(request, AddStep | Commit) and request.driver != before.client.driver:
+    if isinstance(request, AddStep | Commit) and request.driver != before.session.driver:
         yield "S9: a replaced driver was accepted"
-    if (commits or len(saga.plan.added) > len(before.plan.added)) and (before.failure or before.client.committing):
+    if (commits or len(saga.plan.added) > len(before.plan.added)) and (before.failure or before.session.committing):
         yield "S10: a closed saga accepted a step or a commit"
     if commits and not all(_is_settled(saga, name) for name in before.plan.added):
         yield "S3: a commit was accepted with an open step"
@@ -305,11 +305,11 @@ def saga_violations(before, after, event):
     ):
         yield "S3: the accepted commit alone declares an assumption"
     if saga.state == "COMMITTED" and not (
-        saga.client.committing and all(_is_settled(saga, name) for name in saga.plan.added)
+        saga.session.committing and all(_is_settled(saga, name) for name in saga.plan.added)
     ):
         yield "S3: the saga committed early"
     if (
-        saga.client.committing
+        saga.session.committing
         and saga.failure
         and not (saga.plan.commit_steps and _undo_state(saga, "pivot") == "done")
     ):
@@ -328,8 +328,8 @@ def _client_violations(before, after, event):
         blames_step = saga.failure.step not in (None, "pivot") and saga.failure.reason != "LATE_REPORT"
         if blames_step and saga.intent(saga.failure.step, ACTION).state == "REJECTED":
             yield "S12: a rejection rolled the saga back"
-    is_open = saga.state == "RUNNING" and not saga.client.committing
-    if is_open and getattr(event, "handover_time", None) is not None and saga.client.active_time > event.handover_time:
+    is_open = saga.state == "RUNNING" and not saga.session.committing
+    if is_open and getattr(event, "handover_time", None) is not None and saga.session.active_time > event.handover_time:
         yield "L1: the idle timeout counts from the load instead of the handover"
     if isinstance(request, Report) and request.compensation_request:
         kept = [letter.report for letter in saga.dead_letters if letter.step == request.step]

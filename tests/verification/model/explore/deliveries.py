@@ -19,8 +19,8 @@ from amends_coordinator.core import children
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.decide import OVERDUE_US, decide
 from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.added_steps import AddedStep, AddStep, Commit, Report, StepRole
 from amends_coordinator.core.model.answer import AttemptResult
-from amends_coordinator.core.model.client import AddedStep, AddStep, Commit, Report, StepRole
 from amends_coordinator.core.model.commands import (
     ChildReport,
     Command,
@@ -33,9 +33,9 @@ from amends_coordinator.core.model.commands import (
 from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
-    ClientRequested,
     Delivered,
     DriverFailed,
+    DriverRequested,
     Started,
     Woken,
 )
@@ -117,7 +117,7 @@ class State(NamedTuple):
         """States that differ only in clock readings are merged."""
         saga = self.saga
         return (
-            (saga.state, saga.abort_requested, saga.unproven, saga.links, saga.client and saga.client.committing),
+            (saga.state, saga.abort_requested, saga.unproven, saga.links, saga.session and saga.session.committing),
             (saga.due_time is None, self.now >= saga.deadline_time),
             (self.faults_left, self.delivery, self.notices, self.heard),
             frozenset(
@@ -230,17 +230,17 @@ def _commands(state):
 def _requests(scenario, state):
     at = moment(state.now)
     added = state.saga.plan.added
-    yield 0, ClientRequested(at, Commit(1))
+    yield 0, DriverRequested(at, Commit(1))
     if len(added) < len(scenario.shape):
         role, plan = client_driven.STEPS[scenario.shape[len(added)]]
         step = AddedStep(
             name=f"s{len(added)}", role=role, template=saga_of(plan).plan, effect_timeout_us=client_driven.EFFECT_US
         )
-        yield 0, ClientRequested(at, AddStep(1, step))
+        yield 0, DriverRequested(at, AddStep(1, step))
     for name, letter in zip(added, scenario.shape, strict=False):
         if client_driven.STEPS[letter][0] is StepRole.EFFECT:
             is_late = not state.saga.intent(name, "ACTION").in_flight
-            yield int(is_late), ClientRequested(at, Report(name, Outcome.SUCCEEDED, b"late" if is_late else b"undo"))
+            yield int(is_late), DriverRequested(at, Report(name, Outcome.SUCCEEDED, b"late" if is_late else b"undo"))
 
 
 def _decided(state, cause):

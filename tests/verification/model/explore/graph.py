@@ -447,7 +447,7 @@ class Graph:
 
         if accept_abort(accepted, abort_failure("again", Instant(1))) != accepted:
             self.broken.append(("S10: an abort that is repeated changes something", "an abort"))
-        if saga.client is None and not accepted.abort_requested:
+        if saga.session is None and not accepted.abort_requested:
             self.broken.append(("S15: an accepted abort leaves no mark", "an abort"))
         elif self.scenario.aborts and saga.state is not SagaState.RUNNING:
             self._probe_late_mark(saga, accepted)

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.events import Adopted, ClientRequested, EventContext, Woken
+from amends_coordinator.core.model.events import Adopted, DriverRequested, EventContext, Woken
 from amends_coordinator.core.operations import restore
 from tests.verification.model.explore.client_driven import IDLE_US, ClientScenario, first_state, moves, saga_violations
 from tests.verification.model.explore.explorer import Findings
@@ -46,7 +46,7 @@ def explore_restored(scenario):
             if is_after:
                 found = (*saga_violations(state.saga, after, event), *_violations(state, after, event))
                 broken += ("\n".join((text, *map(repr, after.trace))) for text in found)
-            made = requests + (is_restored and isinstance(event, ClientRequested))
+            made = requests + (is_restored and isinstance(event, DriverRequested))
             key = (after.key(), is_after, after.at.now >= after.saga.deadline_time)
             if after.saga.state == "RUNNING" and made < REQUESTS and key not in seen:
                 seen.add(key)
@@ -65,18 +65,18 @@ def _moves(scenario, state, is_restored):
 def _violations(state, after, event):
     before = state.saga
     saga = after.saga
-    was_open = not (before.failure or before.abort_requested or before.client.committing)
+    was_open = not (before.failure or before.abort_requested or before.session.committing)
     letters = [each for each in saga.dead_letters if each.step is None and each.reason == "OUTCOME_UNKNOWN"]
     open_count = sum(each.closed_time is None for each in letters)
     if not saga.unproven:
         yield "S4: a saga that was running at the backup is not unproven"
     if was_open and saga.failure and saga.failure.reason in TIMEOUTS:
         yield "S12: a timeout rolled a restored saga back before its client could decide"
-    is_decided = saga.state != "RUNNING" and isinstance(event, ClientRequested | Woken | Adopted)
+    is_decided = saga.state != "RUNNING" and isinstance(event, DriverRequested | Woken | Adopted)
     if open_count > (0 if is_decided else 1):
         yield "L1: the dead letter for a missing client stays open"
     if event == "restore" and saga.deadline_time - after.at.now != before.deadline_time - state.at.now:
         yield "S12: the time lost to a restore counts against the saga's timeout"
-    is_idle = was_open and saga.state == "RUNNING" and after.at.now >= saga.client.active_time + IDLE_US
+    is_idle = was_open and saga.state == "RUNNING" and after.at.now >= saga.session.active_time + IDLE_US
     if is_idle and isinstance(event, Woken) and not (open_count or any(each.method for each in saga.pending)):
         yield "L1: no dead letter reports the missing client"

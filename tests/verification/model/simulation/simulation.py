@@ -8,7 +8,7 @@ from functools import partial
 
 from amends_coordinator.core.guards import has_outcome
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
-from amends_coordinator.core.model.client import AddStep, Commit
+from amends_coordinator.core.model.added_steps import AddStep, Commit
 from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.ports.engine import Actor, SagaBusyError, StartRequest, StoppingError
@@ -231,14 +231,16 @@ class Simulation:
         """Drive a saga with each request at a random node, and return whether the client committed it."""
 
         def execute(step, engine):
-            return engine.clients.submit_and_wait(saga_id, AddStep(1, step), until=partial(is_done, step), timeout_s=2)
+            return engine.added_steps.submit_and_wait(
+                saga_id, AddStep(1, step), until=partial(is_done, step), timeout_s=2
+            )
 
         def is_done(step, saga):
             return saga.failure is not None or has_outcome(saga.intent(step.name, Direction.ACTION))
 
         start = StartRequest(saga_id=saga_id, definition=Workload().header, input=b"")
         opened = await self._request(
-            lambda engine: engine.clients.open(start, token="t", idle_timeout_us=IDLE_TIMEOUT_US)
+            lambda engine: engine.added_steps.open(start, token="t", idle_timeout_us=IDLE_TIMEOUT_US)
         )
         saga = opened.saga
         for step in Workload().calls:
@@ -250,7 +252,7 @@ class Simulation:
             if self.random.random() < 0.03:
                 self.world.record("client_crash", saga_id)
                 return False
-        await self._request(lambda engine: engine.clients.submit(saga_id, Commit(1, Workload().commit_steps)))
+        await self._request(lambda engine: engine.added_steps.submit(saga_id, Commit(1, Workload().commit_steps)))
         return True
 
     def _check_nodes(self, *, is_idle):

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from amends_coordinator.core.model.client import (
+from amends_coordinator.core.model.added_steps import (
     DECLARED_ROLES,
     AddStep,
     EndRun,
@@ -97,7 +97,7 @@ class Run:
             raise
 
     async def _submit(self, request):
-        stored = await self._request(lambda engine: engine.clients.submit(self._saga_id, request))
+        stored = await self._request(lambda engine: engine.added_steps.submit(self._saga_id, request))
         return stored.saga
 
     async def _await_outcome(self, request, seen_count):
@@ -105,7 +105,7 @@ class Run:
             return saga.failure is not None or saga.function.outcome_count > seen_count
 
         stored = await self._request(
-            lambda engine: engine.clients.submit_and_wait(self._saga_id, request, until=has_news, timeout_s=1)
+            lambda engine: engine.added_steps.submit_and_wait(self._saga_id, request, until=has_news, timeout_s=1)
         )
         return stored.saga
 

@@ -7,8 +7,8 @@ import asyncio
 import random
 from collections import Counter
 
+from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.answer import AttemptResult, classify
-from amends_coordinator.core.model.client import LAUNCH
 from amends_coordinator.core.model.states import Direction, Outcome
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.timelines.stores import BarrierStore, Code, ReceivedCall, Result

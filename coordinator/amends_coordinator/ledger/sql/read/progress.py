@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Text, and_, case, func, literal, or_, select, text
 
-from amends_coordinator.core.model.client import TEMPLATE_STEP, StepRole
+from amends_coordinator.core.model.added_steps import TEMPLATE_STEP, StepRole
 from amends_coordinator.core.model.progress import UNCOUNTED_ROLES, SagaProgress, StepProgress
 from amends_coordinator.core.model.states import Direction, IntentState, SagaState
 from amends_coordinator.ledger.sql.schema import ACTIVE, intent, saga, saga_step

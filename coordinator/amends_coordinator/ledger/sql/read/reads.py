@@ -12,11 +12,11 @@ from cachetools import LRUCache
 from msgspec.structs import replace
 from sqlalchemy import Select, and_, bindparam, case, false, func, literal, select, text, true, tuple_
 
-from amends_coordinator.core.model.client import (
+from amends_coordinator.core.model.added_steps import (
     DECLARED_ROLES,
     TEMPLATE_NAME,
-    ClientPlan,
     FunctionPlan,
+    GrowingPlan,
     StepRole,
 )
 from amends_coordinator.core.model.ids import DefinitionVersion, SagaId, StepName
@@ -282,7 +282,7 @@ def _saga(
         check_types(schema.intent, children.intents)
         check_types(schema.dead_letter, children.letters)
         decrypt = keyring_of(connection).decrypt_row
-        if isinstance(plan, ClientPlan):
+        if isinstance(plan, GrowingPlan):
             check_types(schema.saga_step, steps)
             plain_steps = (decrypt(schema.saga_step, step) for step in steps)
             plan = plan.extended(map(decode.added_step, plain_steps, templates))

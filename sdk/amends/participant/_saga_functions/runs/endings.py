@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
-from amends._client.client_driven.effect import shorten
+from amends._client.arguments import shorten
 from amends._definition.calls.unused_calls import unused_in_run
 from amends._shared.metadata import fit_metadata
 from amends._shared.saga_functions import FUNCTION_RAISED

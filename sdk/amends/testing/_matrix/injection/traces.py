@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from amends._client.client_driven.step_requests import Fragment, StepRequests
+from amends._client.added_steps.step_requests import Fragment, StepRequests
 from amends._definition.declared.steps import Step, StepKind, StepOptions
 from amends._definition.references import Scope
 from amends._shared.saga_functions import COMPENSATION_SUFFIX, LAUNCH_STEP, signal_of
@@ -25,7 +25,7 @@ from amends.v1.saga_service_pb2 import EndRunRequest
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from amends._client.client_driven.step_requests import Prepared
+    from amends._client.added_steps.step_requests import Prepared
     from amends._definition.saga import Saga
     from amends.participant._saga_functions.runs.steps import AskedCall
     from amends.testing._matrix.injection.faults import Injector

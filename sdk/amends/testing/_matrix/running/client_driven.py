@@ -15,8 +15,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from amends._client.added_steps.step_requests import Fragment
 from amends._client.client import SagaClient
-from amends._client.client_driven.step_requests import Fragment
 from amends._client.rpc.transport import Timeouts, Transport
 from amends._definition.declared.steps import StepKind
 from amends._definition.references import Scope

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from amends_coordinator.core.model.client import (
+from amends_coordinator.core.model.added_steps import (
     LAUNCH,
     AddStep,
     Compensate,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 
-from amends_coordinator.core.model.client import AddStep, EndRun, Listen, Suspension
+from amends_coordinator.core.model.added_steps import AddStep, EndRun, Listen, Suspension
 from amends_coordinator.core.model.commands import RelayRequest
 from tests.verification.model.explore.explorer import Findings
 from tests.verification.model.explore.functions import rules, wait_rules

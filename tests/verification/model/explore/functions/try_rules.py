@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from amends_coordinator.core.model.client import Compensate, RunError
+from amends_coordinator.core.model.added_steps import Compensate, RunError
 from amends_coordinator.core.model.events import AttemptEnded
 from amends_coordinator.core.model.saga import TRY_FORMAT
 from amends_coordinator.core.model.states import ACTION

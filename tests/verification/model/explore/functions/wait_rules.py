@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from amends_coordinator.core.functions import signals
-from amends_coordinator.core.model.client import LAUNCH, Listen, signal_of
+from amends_coordinator.core.model.added_steps import LAUNCH, Listen, signal_of
 from amends_coordinator.core.model.commands import Command, CommandRefusedError, Signal
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.core.operations.command_rules import decide_command
@@ -182,7 +182,7 @@ def _answers_at_the_end(before, _, after):
 
 
 def _is_over(saga):
-    return saga.failure is not None or saga.client.committing
+    return saga.failure is not None or saga.session.committing
 
 
 def wrong_answers(state):

@@ -1,4 +1,4 @@
-"""One client's turn at driving a saga: its driver number, its heartbeat and the retries of its RPCs."""
+"""Sends the RPCs of one run or client with its driver number, retries them, and keeps its heartbeat going."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MIN_BUSY_LIMIT_S = 60.0
 
 
 class Session:
-    """Sends the requests of one client-driven saga.
+    """Sends the requests of one run of a saga function, or of one client-driven saga.
 
     Attributes:
         saga_id: The saga's id.

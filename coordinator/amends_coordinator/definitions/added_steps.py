@@ -1,8 +1,8 @@
-"""Stores and runs the steps of client-driven sagas as ordinary definitions.
+"""Stores the steps that a saga function or a client adds while its saga runs, as ordinary definitions.
 
-The saga itself names a definition without steps, which holds its timeout, failure policy and `on_dead_letter`. Each
-added step names a template: a definition that passed the usual validation, and whose literals were then removed. Sagas
-share templates. The literals stay with the saga, so retention removes them.
+The saga itself names a definition without those steps, which holds its timeout, failure policy and `on_dead_letter`.
+Each added step names a template: a definition that passed the usual validation, and whose literals were then removed.
+Sagas share templates. The literals stay with the saga, so retention removes them.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from msgspec.structs import replace
 from amends._shared.payloads.rules import payload_form
 from amends.v1 import annotations_pb2
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.core.model.client import (
+from amends_coordinator.core.model.added_steps import (
     CLIENT_PREFIX,
     TEMPLATE_NAME,
     TEMPLATE_STEP,
     AddedStep,
-    ClientPlan,
+    GrowingPlan,
     StepRole,
 )
 from amends_coordinator.core.model.ids import StepName
@@ -239,8 +239,8 @@ def _is_whole_request(template: CompiledDefinition, step: StepName, literals: by
     return not payload_form(kind) and parse(literals).IsInitialized()
 
 
-class ClientDefinition(CompiledDefinition):
-    """The definition of client-driven sagas. `for_saga` returns a view that knows one saga's steps."""
+class GrowingDefinition(CompiledDefinition):
+    """The definition of sagas with added steps. `for_saga` returns a view that knows one saga's steps."""
 
     def __init__(
         self,
@@ -253,7 +253,7 @@ class ClientDefinition(CompiledDefinition):
         super().__init__(pb.SagaDefinition.FromString(stored.content), schema, ledger_name=ledger_name)
         self._compile = compile_template
         plan = self.plan
-        self.plan = ClientPlan(
+        self.plan = GrowingPlan(
             self.name,
             self.version,
             (),
@@ -266,7 +266,7 @@ class ClientDefinition(CompiledDefinition):
 
     def for_saga(self, saga: Saga) -> CompiledDefinition:
         plan = saga.plan
-        assert isinstance(plan, ClientPlan)
+        assert isinstance(plan, GrowingPlan)
         view = object.__new__(type(self))  # every decision makes a view, and `copy.copy` takes five times as long
         view.__dict__ = self.__dict__.copy()
         view.plan = plan

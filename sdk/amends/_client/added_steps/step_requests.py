@@ -1,6 +1,6 @@
-"""Builds the step requests of a client-driven saga.
+"""Builds the requests that add a step to a saga function or a client-driven saga.
 
-Each request comes from a temporary `Saga` builder, so both kinds of saga have the same options, defaults and errors.
+Each request comes from a temporary `Saga` builder, so its options, defaults and errors are those of a declared saga.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The session, steps and requests of a client-driven saga, which may be a saga function."""
+"""The steps that are added while a saga runs, and the session and requests of the driver that adds them.
+
+Saga functions and client-driven sagas share these values. `core.added_steps` introduces the terms.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 StepNames: TypeAlias = tuple[StepName, ...]
 
 CLIENT_PREFIX = "client:"
-"""Starts the names of the definitions that the coordinator stores for client-driven sagas."""
+"""Starts the names of the definitions that the coordinator stores for client-driven sagas and templates."""
 
 TEMPLATE_NAME = f"{CLIENT_PREFIX}:step"
 """The definition name of all step templates."""
@@ -130,11 +133,11 @@ class FunctionChanges(TypedDict, total=False):
     patches: tuple[Patch, ...]
 
 
-class ClientSession(Struct, frozen=True, kw_only=True):
-    """The part of the saga row that only client-driven sagas have.
+class DriverSession(Struct, frozen=True, kw_only=True):
+    """The part of the saga row that only saga functions and client-driven sagas have.
 
     Attributes:
-        driver: The number of the client that may add steps. In a saga function, all runs below it have ended.
+        driver: The number of the client or run that may add steps. In a saga function, all runs below it have ended.
         token: Identifies the `OpenSaga` request that received this number.
         active_time: When the idle timeout last restarted, by the clock of `node`.
         committing: A commit was accepted, so the client is no longer needed.
@@ -156,7 +159,7 @@ class ClientSession(Struct, frozen=True, kw_only=True):
 
 
 class StepRole(FastStrEnum):
-    """How a client added a step. Only saga functions have the roles from `LAUNCH` on."""
+    """How a driver added a step. Only saga functions have the roles from `LAUNCH` on."""
 
     CALL = "CALL"
     EFFECT = "EFFECT"
@@ -191,7 +194,7 @@ _NAMED_ROLES = DECLARED_ROLES | {StepRole.COMMIT}
 
 
 class AddedStep(Struct, frozen=True, kw_only=True):
-    """A step that a client added. It never changes.
+    """A step that a driver added. It never changes.
 
     Attributes:
         template: A stored definition with the step's methods and options but no payloads. Sagas share templates.
@@ -245,7 +248,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
         step = self.template.by_name[self.template_step]
         if self.role in CALL_ROLES:
-            # The client may read any response, so an operator who resolves the call as `HAPPENED` must give one.
+            # The driver may read any response, so an operator who resolves the call as `HAPPENED` must give one.
             return replace(
                 step,
                 name=self.name,
@@ -269,7 +272,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClientPlan(Plan):
+class GrowingPlan(Plan):
     """A plan that grows. Its indexes are extended, not rebuilt, so that adding a step does not visit earlier ones.
 
     Attributes:
@@ -332,7 +335,7 @@ class ClientPlan(Plan):
     def names(self, steps: StepSet) -> StepNames:
         if not steps:
             return ()
-        # This inlines `step_at`, because it runs for every step that a client adds.
+        # This inlines `step_at`, because it runs for every step that a driver adds.
         return tuple([self.placed[position][0].name for position in ascending(steps)])
 
     def extended(self, new: Iterable[AddedStep]) -> Self:
@@ -400,7 +403,7 @@ class ClientPlan(Plan):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FunctionPlan(ClientPlan):
+class FunctionPlan(GrowingPlan):
     """The plan of a saga function.
 
     It begins with the launch and the declared `on_compensated` steps, which the ledger does not store as added steps.
@@ -460,7 +463,7 @@ _KEPT_BY_CALLS = frozenset(
     {declared.name for declared in fields(FunctionPlan)}
     | {"by_name", "has_flow", "has_timers", "fan_outs", "sleeps", "forward_only", "graph"}
 )
-"""The fields of a `ClientPlan`, and the cached properties that are still valid after a call or an effect is added."""
+"""The fields of a `GrowingPlan`, and the cached properties that are still valid after a call or an effect is added."""
 
 
 class Resume(Struct, frozen=True):
@@ -599,4 +602,4 @@ class AddPatch(Struct, frozen=True):
     patch: Patch
 
 
-ClientRequest: TypeAlias = Resume | KeepAlive | AddStep | Report | Commit | EndRun | Listen | Compensate | AddPatch
+DriverRequest: TypeAlias = Resume | KeepAlive | AddStep | Report | Commit | EndRun | Listen | Compensate | AddPatch

@@ -1,4 +1,6 @@
-"""Delivers the requests of a client-driven saga to its executor.
+"""Delivers a driver's requests, such as one that adds a step, to the executor of its saga.
+
+The driver is the current run of a saga function, or the client of a client-driven saga.
 
 The node that receives a request becomes the saga's owner, so nodes never forward requests. While another node has a
 call in flight, the request waits for that attempt to end. A saga function must react to a signal during a long
@@ -25,14 +27,14 @@ from cachetools import LRUCache
 from msgspec.structs import replace
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.added_steps import require_driver
 from amends_coordinator.core.children import with_links
-from amends_coordinator.core.client_driven import require_driver
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.client import (
+from amends_coordinator.core.model.added_steps import (
     CALL_ROLES,
     LAUNCH,
     AddStep,
-    ClientSession,
+    DriverSession,
     KeepAlive,
     Report,
     Resume,
@@ -51,7 +53,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
-    from amends_coordinator.core.model.client import ClientRequest
+    from amends_coordinator.core.model.added_steps import DriverRequest
     from amends_coordinator.core.model.ids import SagaId, StepName
     from amends_coordinator.definitions.catalog import Catalog
     from amends_coordinator.engine.commands import CommandRunner
@@ -81,8 +83,8 @@ _BUSY = "busy on another node, is restarting after an internal error, or waits f
 _PAUSED = "paused after a restore until an operator releases the hold on everything"
 
 
-class ClientRunner:
-    """Implements `ClientSagas`."""
+class AddedStepEngine:
+    """Implements `AddedStepRunner`."""
 
     def __init__(
         self,
@@ -114,7 +116,7 @@ class ClientRunner:
         saga = Saga(
             id=request.saga_id or self._ids.saga_id(),
             plan=plan,
-            client=ClientSession(token=token, idle_timeout_us=idle_timeout_us, active_time=at.now, node=at.node),
+            session=DriverSession(token=token, idle_timeout_us=idle_timeout_us, active_time=at.now, node=at.node),
             labels=request.labels,
             created_time=at.now,
             updated_time=at.now,
@@ -166,17 +168,17 @@ class ClientRunner:
         executor = self._supervisor.executor(saga_id)
         if (
             executor is not None
-            and executor.stored.saga.client is not None
+            and executor.stored.saga.session is not None
             and step in executor.stored.saga.plan.by_name
         ):
             return executor.stored
         with self.timed():
-            return _client_driven(saga_id, await self._context.ledger.load_outline(saga_id))
+            return _require_session(saga_id, await self._context.ledger.load_outline(saga_id))
 
     def timed(self) -> AbstractContextManager[None]:
         return self._context.load.timed()
 
-    async def submit(self, saga_id: SagaId, request: ClientRequest) -> StoredSaga:
+    async def submit(self, saga_id: SagaId, request: DriverRequest) -> StoredSaga:
         clock = self._context.clock
         delay_s = RETRY_DELAY_S
         timeout_s = HEARTBEAT_BUSY_TIMEOUT_S if isinstance(request, KeepAlive) else BUSY_TIMEOUT_S
@@ -203,7 +205,7 @@ class ClientRunner:
     async def submit_and_wait(
         self,
         saga_id: SagaId,
-        request: ClientRequest,
+        request: DriverRequest,
         *,
         until: Callable[[Saga], bool],
         timeout_s: float,
@@ -231,20 +233,20 @@ class ClientRunner:
         async with self._queued_calls:
             await self._loading.acquire(size_bytes)
         try:
-            return _client_driven(saga_id, await self._context.ledger.load(saga_id))
+            return _require_session(saga_id, await self._context.ledger.load(saga_id))
         finally:
             self._loading.release(size_bytes)
 
-    async def _deliver(self, saga_id: SagaId, request: ClientRequest, *, is_loaded: bool = False) -> StoredSaga | None:
+    async def _deliver(self, saga_id: SagaId, request: DriverRequest, *, is_loaded: bool = False) -> StoredSaga | None:
         """Return the saga once its executor has applied a request, or None if the request must be tried again."""
         if (executor := self._supervisor.executor(saga_id)) is None:
             return None
-        saga = _client_driven(saga_id, executor.stored).saga
+        saga = _require_session(saga_id, executor.stored).saga
         if self._context.memory.must_not_grow(executor.share) and not is_loaded and self._defers(request, saga):
             return None
         return await executor.submit(request)
 
-    def _defers(self, request: ClientRequest, saga: Saga) -> bool:
+    def _defers(self, request: DriverRequest, saga: Saga) -> bool:
         """Whether a request adds a large call that has not yet waited for `LONGEST_DEFERRAL_S`."""
         if not _is_call(request) or request.step.name in saga.plan.by_name or step_bytes(request.step) <= 4 * ROW_BYTES:
             return False
@@ -253,7 +255,7 @@ class ClientRunner:
         return now_s < first_deferred_s + LONGEST_DEFERRAL_S
 
     async def _load_and_deliver(
-        self, saga_id: SagaId, request: ClientRequest, end_s: float
+        self, saga_id: SagaId, request: DriverRequest, end_s: float
     ) -> tuple[StoredSaga | None, bool]:
         """Like `_deliver`, for a saga that is not in memory. Also return whether the saga is paused."""
         stored = await self._take_over(saga_id)
@@ -285,7 +287,7 @@ class ClientRunner:
         try:
             must_load = not self._supervisor.holds(saga_id)
             if must_load:
-                stored = _client_driven(saga_id, await self._context.ledger.load(saga_id))
+                stored = _require_session(saga_id, await self._context.ledger.load(saga_id))
                 if stored.owner == self._context.node and stored.paused_time is None:
                     await self._supervisor.adopt(stored, is_admitted=False)
             return await self._deliver(saga_id, request, is_loaded=must_load), False
@@ -294,18 +296,18 @@ class ClientRunner:
 
     async def _take_over(self, saga_id: SagaId) -> StoredSaga:
         """Become a saga's owner if possible, and return its outline."""
-        stored = _client_driven(saga_id, await self._context.ledger.load_outline(saga_id))
+        stored = _require_session(saga_id, await self._context.ledger.load_outline(saga_id))
         if stored.paused_time is not None:
             return stored
         # After a node dies, all its clients poll here. Futile takeovers would occupy the ledger's writer.
         is_calling = any(intent.in_flight and not intent.by_client for intent in stored.saga.intents)
         if stored.owner is None or (stored.owner != self._context.node and not is_calling):
-            return _client_driven(saga_id, await self._context.ledger.take_over(saga_id))
+            return _require_session(saga_id, await self._context.ledger.take_over(saga_id))
         return stored
 
-    def _record_heartbeat(self, outline: Saga, request: ClientRequest, end_s: float) -> bool:
+    def _record_heartbeat(self, outline: Saga, request: DriverRequest, end_s: float) -> bool:
         """Keep the idle timeout from expiring while a request waits. Return whether that completes the request."""
-        session = outline.client
+        session = outline.session
         at = self._context.event_context()
         if not isinstance(request, Resume | Report):
             require_driver(outline, request.driver)
@@ -325,7 +327,7 @@ def _is_large(stored: StoredSaga) -> bool:
     return stored.omitted_bytes > 0 or saga_bytes(stored.saga) > LARGE_BYTES
 
 
-def _is_call(request: ClientRequest) -> TypeGuard[AddStep]:
+def _is_call(request: DriverRequest) -> TypeGuard[AddStep]:
     return isinstance(request, AddStep) and request.step.role in CALL_ROLES
 
 
@@ -335,9 +337,9 @@ def _require_saga(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
     return stored
 
 
-def _client_driven(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+def _require_session(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
     stored = _require_saga(saga_id, stored)
-    if stored.saga.client is None:
+    if stored.saga.session is None:
         raise CommandRefusedError(
             Refusal.NOT_CLIENT_DRIVEN,
             f"saga {saga_id} runs the definition {stored.saga.plan.name}; use a saga from OpenSaga",

@@ -1,0 +1,247 @@
+"""The rules for steps that are added while a saga runs, which saga functions and client-driven sagas share.
+
+Such a saga begins without steps. Its *driver* appends them to its `GrowingPlan` with one request each, and the rules of
+a declared saga then retry, look up and compensate them. The driver of a saga function is its current run at a worker,
+and `core.functions` decides its requests. The driver of a client-driven saga is the program that called `client.open`,
+and `core.client_driven` decides its requests.
+
+Each request carries its driver's number, so a driver that has been replaced cannot add a step beside its successor's.
+Every request is idempotent, so the engine may submit one again when it cannot tell whether it was written.
+
+The coordinator cannot call a driver to ask whether it is alive. It takes a driver for dead that has sent no request
+within the *idle timeout*. That timeout does not run while the driver waits for a call.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.index.progress import DEADLINE, RETRY
+from amends_coordinator.core.model.added_steps import (
+    LAUNCH,
+    FunctionPlan,
+    GrowingPlan,
+    StepRole,
+)
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import (
+    ACTION,
+    Direction,
+    IntentState,
+)
+from amends_coordinator.core.transitions import IllegalTransitionError
+
+if TYPE_CHECKING:
+    from amends_coordinator.core.draft import Draft
+    from amends_coordinator.core.model.added_steps import AddedStep, DriverSession
+    from amends_coordinator.core.model.ids import StepName
+    from amends_coordinator.core.model.plan import CallPlan
+    from amends_coordinator.core.model.saga import Intent, Saga
+
+IDLE_RECHECK_US = 250_000
+"""How often an expired idle timeout is checked while the ledger is not known to have been reachable."""
+MAX_BUSY_EXTENSION_US = 120_000_000
+"""Load extends a run's idle timeout by at most this, so a node that is always busy still notices a dead worker."""
+
+_UNCOUNTED_ROLES = frozenset({StepRole.ON_COMPENSATED, StepRole.QUEUED_SIGNAL})
+
+
+def session_of(draft: Draft) -> DriverSession:
+    if draft.saga.session is None:
+        raise IllegalTransitionError(f"saga {draft.saga.id} has no client session")
+    return draft.saga.session
+
+
+def plan_of(draft: Draft) -> GrowingPlan:
+    if not isinstance(draft.plan, GrowingPlan):
+        raise IllegalTransitionError(f"saga {draft.saga.id} has a fixed plan")
+    return draft.plan
+
+
+def require_driver(saga: Saga, driver: int) -> None:
+    """Raise `CommandRefusedError` unless `driver` is the saga's current driver number."""
+    if saga.session is None:
+        raise CommandRefusedError(Refusal.NOT_CLIENT_DRIVEN, f"saga {saga.id} runs a definition and has no driver")
+    if saga.plan.is_function:
+        if not guards.is_live_run(saga.session, saga.intent(LAUNCH, ACTION), driver):
+            raise CommandRefusedError(Refusal.DRIVER_REPLACED, f"run {driver} of saga {saga.id} has ended")
+    elif not guards.is_current_driver(saga.session, driver):
+        raise CommandRefusedError(
+            Refusal.DRIVER_REPLACED,
+            f"driver {driver} does not drive saga {saga.id}; another client has opened or resumed it",
+        )
+
+
+def has_live_run(saga: Saga, launch: Intent | None) -> bool:
+    """Whether the latest launch of a saga function may have begun a run that has not ended."""
+    return saga.session is not None and launch is not None and guards.is_live_run(saga.session, launch, launch.attempt)
+
+
+def not_a_function(saga: Saga) -> CommandRefusedError:
+    return CommandRefusedError(Refusal.NOT_CLIENT_DRIVEN, f"saga {saga.id} is not a saga function, so it has no runs")
+
+
+def require_open(draft: Draft) -> None:
+    if not guards.accepts_steps(draft.saga, draft.at.now):
+        raise not_open(draft.saga)
+
+
+def not_open(saga: Saga) -> CommandRefusedError:
+    """Return the refusal for a saga that takes no more steps."""
+    if saga.failure is None and guards.awaits_client(saga) and saga.attention_required:
+        return CommandRefusedError(
+            Refusal.DRIVER_REPLACED,
+            f"saga {saga.id} was restored from a backup, and an operator must decide whether its effect happened;"
+            f" resolve the dead letter in `amends deadletter list --saga {saga.id}`, then run the client again",
+        )
+
+    if saga.failure is not None:
+        cause = f"it failed with {saga.failure.reason}"
+    elif saga.point_of_no_return_passed:
+        cause = "its commit was accepted"
+    else:
+        cause = "it timed out"
+    return CommandRefusedError(Refusal.SAGA_ENDED, f"saga {saga.id} is no longer open, because {cause}")
+
+
+def name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
+    if plan_of(draft).added[name].role is StepRole.DECLARED_ON_COMPENSATED:
+        message = f"saga {draft.saga.id} declares an on_compensated step {name}; give the function's step another name"
+        return CommandRefusedError(Refusal.STEP_NAME_IN_USE, message)
+    return CommandRefusedError(
+        Refusal.STEP_NAME_IN_USE,
+        f"saga {draft.saga.id} already has a step {name} with a different method or request; repeat the original"
+        " request to get its outcome. Another step name would run the step again",
+    )
+
+
+def append(draft: Draft, step: AddedStep) -> None:
+    plan = plan_of(draft)
+    session = session_of(draft)
+    # A signal may arrive at any time, so it does not show that the function has acted on an outcome.
+    settled = () if step.role is StepRole.QUEUED_SIGNAL else plan.names(plan.frontier & draft.index.settled)
+    draft.add_step(plan, replace(step, position=len(plan.added), settled=settled))
+    if step.role not in _UNCOUNTED_ROLES:
+        draft.change(session=replace(session, step_count=session.step_count + 1))
+
+
+def is_repeat(known: AddedStep, step: AddedStep) -> bool:
+    """Whether a step repeats a known one. Timeouts and descriptors may change when the client is redeployed."""
+    if (known.name, known.role) != (step.name, step.role):
+        return False
+    participants = {version.template.by_name[version.template_step].participant for version in (known, step)}
+    if len(participants) > 1:
+        return False
+
+    old, stored = _defining_call(known)
+    new, sent = _defining_call(step)
+    if {old.method, *old.aliases}.isdisjoint({new.method, *new.aliases}):
+        return False
+
+    if stored == sent:
+        return True
+    stored = old.with_default_marks(stored)
+    sent = new.with_default_marks(sent)
+    # Either class may be the one with more fields.
+    return old.is_repeat(stored, sent) or new.is_repeat(stored, sent)
+
+
+def _defining_call(step: AddedStep) -> tuple[CallPlan, bytes]:
+    """Return the call and the request that identify a step. An effect has no method, so its compensation does."""
+    step_plan = step.template.by_name[step.template_step]
+    if step.role is StepRole.EFFECT:
+        return step_plan.call(Direction.COMPENSATION), step.compensation_request
+    return step_plan.action, step.request
+
+
+def unsettled_steps(draft: Draft) -> tuple[StepName, ...]:
+    """Return the steps whose call, effect or requested compensation has no outcome."""
+    plan = plan_of(draft)
+    state = draft.saga.function
+    return plan.names(plan.frontier & ~draft.index.settled) + (() if state is None else state.compensating)
+
+
+def require_outcomes(draft: Draft) -> None:
+    if unsettled := unsettled_steps(draft):
+        raise CommandRefusedError(
+            Refusal.STEPS_OPEN,
+            f"saga {draft.saga.id} cannot commit until these steps have an outcome: {', '.join(unsettled)}",
+        )
+
+
+def restart_idle_timeout(draft: Draft) -> None:
+    """Count the idle timeout from now, if the saga has one."""
+    session = draft.saga.session
+    if session is not None and guards.needs_driver(draft.saga):
+        draft.change(session=replace(session, active_time=draft.at.now, node=draft.at.node))
+
+
+def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
+    """Restart the idle timeout on a new node, or if the clock was set back. A reload by the same node keeps it.
+
+    An unloaded saga is claimed long after its node has left, so the timeout counts from the handover.
+    """
+    session = draft.saga.session
+    now = draft.at.now
+    if session is None or (session.node == draft.at.node and session.active_time <= now):
+        return
+    if not guards.needs_driver(draft.saga):
+        return
+
+    since = now if handover_time is None else guards.idle_since_handover(session, handover_time, now)
+    draft.change(session=replace(session, active_time=since, node=draft.at.node))
+    if draft.at.ledger_uptime is not None and since + draft.at.report_grace_us >= now:
+        for intent in draft.pending:
+            if intent.by_client:
+                draft.put(intent)  # its update time tells `_report_deadline` of the takeover
+
+
+def is_idle(draft: Draft) -> bool:
+    """Whether the idle timeout has expired."""
+    session = draft.saga.session
+    if session is None or draft.at.now < session.active_time + session.idle_timeout_us:
+        return False
+    deadline_time = _idle_deadline(draft)
+    uptime = draft.at.ledger_uptime
+    confirmed_time = draft.at.now if uptime is None else min(draft.at.now, uptime.until)
+    return deadline_time is not None and confirmed_time >= deadline_time
+
+
+def idle_due_time(draft: Draft) -> Instant | None:
+    """Return when to check the idle timeout, or None if it is not running."""
+    deadline_time = _idle_deadline(draft)
+    if deadline_time is None or deadline_time > draft.at.now:
+        return deadline_time
+    return Instant(draft.at.now + IDLE_RECHECK_US)
+
+
+def _idle_deadline(draft: Draft) -> Instant | None:
+    if not guards.needs_driver(draft.saga):
+        return None
+    may_await_call = True
+    if isinstance(draft.plan, FunctionPlan):
+        launch = draft.intent(LAUNCH, ACTION)
+        if launch is None or not has_live_run(draft.saga, launch):
+            return None
+        # A wait may end during a long call. If the run has died, the next one must not wait for that call.
+        may_await_call = not draft.plan.has_waits or launch.state is IntentState.PENDING
+
+    timers = draft.index.timers.lists
+    if timers and may_await_call:
+        calls = draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))
+        if draft.plan.is_function:  # Nor must the function's other tasks stand still until a long step has ended.
+            calls = (call for call in calls if not draft.plan.by_name[call.step].action.heartbeat_us)
+        if guards.client_awaits_call(calls):
+            return None
+
+    session = session_of(draft)
+    uptime = draft.at.ledger_uptime
+    since = session.active_time if uptime is None else max(session.active_time, uptime.since)
+    if uptime is not None and draft.plan.is_function:
+        # The run's next request may be waiting for this node. To fail the run would add a replay to the load.
+        since = Instant(max(since, min(uptime.busy_time, since + MAX_BUSY_EXTENSION_US)))
+    return Instant(since + session.idle_timeout_us)

@@ -1,0 +1,266 @@
+"""The methods of `amends.v1.SagaService` that add a step to a running saga, or keep its driver alive.
+
+Saga functions and client-driven sagas both use them. `runs` and `client_driven` have the methods of only one kind.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from amends._shared.batching import LeanContext
+from amends.v1 import saga_definition_pb2 as definition_pb
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.policy import require_worker
+from amends_coordinator.core.guards import has_outcome
+from amends_coordinator.core.model.added_steps import (
+    CLIENT_PREFIX,
+    LAUNCH,
+    AddStep,
+    KeepAlive,
+    StepRole,
+)
+from amends_coordinator.core.model.ids import SagaId, StepName
+from amends_coordinator.core.model.states import ACTION, IntentState
+from amends_coordinator.definitions.added_steps import (
+    RequestedSteps,
+)
+from amends_coordinator.definitions.compiled import calls_of
+from amends_coordinator.definitions.validation.counts import MAX_ENTRIES, TOO_MANY_ENTRIES
+from amends_coordinator.definitions.validation.step_order import STEP_NAME
+from amends_coordinator.grpc_api import mapping
+from amends_coordinator.grpc_api.message_budget import release_request
+from amends_coordinator.grpc_api.servicers.runs import RunService, status_of
+from amends_coordinator.grpc_api.validation import Checks
+
+if TYPE_CHECKING:
+    from amends.v1 import saga_pb2
+    from amends_coordinator.core.model.added_steps import AddedStep, Status
+    from amends_coordinator.core.model.saga import Intent, Saga
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
+    from amends_coordinator.grpc_api.handlers import Context
+    from amends_coordinator.grpc_api.servicers.step_templates import Origin, TemplateCache
+    from amends_coordinator.ports.ledger import StoredSaga
+
+COMMIT_KINDS = (definition_pb.STEP_KIND_PIVOT, definition_pb.STEP_KIND_RETRIABLE)
+_STEP_FIELDS = frozenset({
+    "name", "kind", "after", "after_none", "action", "compensation", "lookup", "participant", "guarantee", "on_unknown",
+    "settle_delay", "at_most_once",
+})  # fmt: skip
+"""The fields of `Step` that apply without a definition."""
+
+
+class _Checked(Struct, frozen=True):
+    """The small fields of a valid `ExecuteStep` request, which outlive the request."""
+
+    saga_id: SagaId
+    name: StepName
+    by_run: bool
+    status: Status | None
+    wait_s: float
+
+
+class AddedStepService:
+    """See saga_service.proto for each method's contract."""
+
+    def __init__(self, dependencies: ApiDependencies, templates: TemplateCache, runs: RunService) -> None:
+        self._sagas = dependencies.runner.added_steps
+        self._definitions = dependencies.definitions
+        self._ledger_name = dependencies.settings.ledger_name
+        self._limit_bytes = dependencies.settings.payload_limit_bytes
+        self._templates = templates
+        self._runs = runs
+
+    async def ExecuteStep(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
+        if request.HasField("patch"):
+            serving = self._runs.add_patch(request)
+        elif request.compensate:
+            serving = self._runs.compensate(request)
+        elif request.tried:
+            serving = self._execute_try_call(request, context)
+        elif request.on_compensated:
+            serving = self._add_on_compensated(request, context)
+        else:
+            serving = self._execute_call(request, context)
+
+        # Thousands of calls may wait for a minute, each with a request of 1 MiB. So no frame that waits keeps one.
+        del request
+        return await serving
+
+    async def _execute_call(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
+        """Serve `saga.call`, and a function's `saga.pivot` and `saga.retriable`. The step's kind tells them apart."""
+        checked = await self._check_request(request)
+        calling = self._add_and_wait(request, StepRole.CALL, checked, context)
+        del request
+        return await calling
+
+    async def _execute_try_call(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
+        """Serve `saga.try_call`, whose failure the function handles."""
+        checked = await self._check_request(request)
+        await self._runs.require_new_nodes()
+
+        role = StepRole.TRY
+        if request.options.on_unknown == definition_pb.ON_UNKNOWN_COMPENSATE:
+            role = StepRole.TRY_UNPROVEN
+            if request.options.action.HasField("saga"):
+                # A child saga has no compensation, so validation would refuse the option. The role remembers it.
+                request.options.ClearField("on_unknown")
+
+        calling = self._add_and_wait(request, role, checked, context)
+        del request
+        return await calling
+
+    async def _add_on_compensated(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
+        """Serve `saga.on_compensated`. The step runs only after a rollback, so there is no outcome to wait for."""
+        checked = await self._check_request(request)
+        step = await self._resolve(request, StepRole.ON_COMPENSATED, context)
+        command = AddStep(request.driver, step, by_run=checked.by_run, status=checked.status)
+        del request
+
+        stored = await self._sagas.submit(checked.saga_id, command)
+        return pb.ExecuteStepResponse(saga_failure=saga_failure(stored.saga))
+
+    async def _check_request(self, request: pb.ExecuteStepRequest) -> _Checked:
+        """Validate a request that adds a step. Only a worker of the saga's function may speak for a run."""
+        checks = Checks()
+        saga_id = driven_saga(checks, request.saga_id, request.driver)
+        name = step_name(checks, request.step)
+        by_run = request.function or request.tried
+        status = status_of(checks, request) if by_run else None
+        self.check_step(checks, request.options, "options.", readable=name, by_run=by_run)
+        _check_kind(checks, request, by_run=by_run)
+        if not request.HasField("request"):
+            checks.fault("request", "is required: an Any of the method's request type")
+        checks.size("request", len(request.request.value), limit_bytes=self._limit_bytes)
+        wait_s = checks.wait_seconds("wait_timeout", request.wait_timeout if request.HasField("wait_timeout") else None)
+        checks.raise_if_any()
+
+        if by_run and current_caller.get().principal is not None:
+            await self._runs.authorized(saga_id)
+        return _Checked(saga_id, name, by_run, status, wait_s)
+
+    async def _resolve(self, request: pb.ExecuteStepRequest, role: StepRole, context: Origin) -> AddedStep:
+        step = request.options
+        step.name = request.step
+        step.action.method = request.method
+        step.action.request.literals.CopyFrom(request.request)
+
+        requested = RequestedSteps(role, [step], only_reads=request.only_reads)
+        (added,) = await self._templates.steps(requested, request, context)
+        return added
+
+    async def _add_and_wait(
+        self, request: pb.ExecuteStepRequest, role: StepRole, checked: _Checked, context: Origin
+    ) -> pb.ExecuteStepResponse:
+        """Store a call, and answer once it has an outcome or the request's `wait_timeout` has passed."""
+        command = AddStep(
+            request.driver,
+            await self._resolve(request, role, context),
+            by_run=checked.by_run,
+            outcome_count=request.outcome_count if request.HasField("outcome_count") else None,
+            status=checked.status,
+            is_cancelled=request.cancelled,
+            must_stop=request.stop,
+        )
+        waiting = self._sagas.submit_and_wait(
+            checked.saga_id,
+            command,
+            until=partial(_answers_step, checked.name),
+            timeout_s=checked.wait_s,
+            on_stored=release_request,
+        )
+        del request, command
+        stored = await waiting
+
+        action = action_of(stored.saga, checked.name)
+        return pb.ExecuteStepResponse(
+            intent=await self.intent_message(stored, checked.name, context),
+            rejection=mapping.rejection_message(stored.saga, action),
+            outcome_time=mapping.outcome_time(action),
+            outcome_number=action.outcome_number,
+            saga_failure=saga_failure(stored.saga),
+        )
+
+    async def KeepSagaAlive(self, request: pb.KeepSagaAliveRequest, _: Context) -> pb.KeepSagaAliveResponse:
+        checks = Checks()
+        saga_id = driven_saga(checks, request.saga_id, request.driver)
+        checks.raise_if_any()
+        if request.HasField("after_outcome_count"):
+            return await self._runs.poll_outcomes(saga_id, request)
+        # A node of 0.6.0 ends any wait that has begun, even during a pivot. So no wait begins early beside such a node.
+        if request.HasField("suspension") and not await self._runs.older_node_ids():
+            return await self._runs.listen(saga_id, request)
+        if (principal := current_caller.get().principal) is not None:
+            name = self._sagas.loaded_definition_name(saga_id) or ""
+            if not name.startswith(CLIENT_PREFIX):  # the heartbeat of a loaded client-driven saga needs no read
+                require_worker(principal, (await self._sagas.with_step(saga_id, LAUNCH)).saga.plan)
+
+        stored = await self._sagas.submit(saga_id, KeepAlive(request.driver))
+        return pb.KeepSagaAliveResponse(saga=mapping.saga_summary(stored, await self._definitions.of(stored)))
+
+    def check_step(
+        self, checks: Checks, step: definition_pb.Step, prefix: str, *, readable: str | None, by_run: bool = False
+    ) -> None:
+        """Check what template validation cannot. Bindings may read only the step `readable`, unless it is None."""
+        for field, _ in step.ListFields():
+            if field.name not in _STEP_FIELDS:
+                checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
+
+        for direction, call in calls_of(step):
+            if call.HasField("saga") and not by_run:
+                checks.fault(f"{prefix}{direction.lower()}.saga", "is not supported in a client-driven saga")
+            if not call.HasField("request"):
+                continue
+            path = f"{prefix}{direction.lower()}.request"
+            checks.size(f"{path}.literals", len(call.request.literals.value), limit_bytes=self._limit_bytes)
+            if len(call.request.bindings) > MAX_ENTRIES:
+                checks.fault(path, TOO_MANY_ENTRIES)
+                continue
+            for index, binding in enumerate(call.request.bindings):
+                source = binding.step_request.step or binding.step_response.step
+                if source and readable not in (None, source):
+                    checks.fault(f"{path}.bindings[{index}]", "cannot read that step; send the value as a literal")
+
+    async def intent_message(self, stored: StoredSaga, step: StepName, context: Origin) -> saga_pb2.Intent:
+        definition = await self._definitions.of(stored)
+        to_message = mapping.lean_intent_message if isinstance(context, LeanContext) else mapping.intent_message
+        return to_message(stored, action_of(stored.saga, step), definition, self._ledger_name)
+
+
+def _check_kind(checks: Checks, request: pb.ExecuteStepRequest, *, by_run: bool) -> None:
+    step = request.options
+    if step.kind in COMMIT_KINDS and not (request.on_compensated or by_run):
+        checks.fault("options.kind", "must be compensatable or read-only; pass other steps to CommitSaga")
+    if request.only_reads and (step.kind != definition_pb.STEP_KIND_READ_ONLY or step.action.HasField("saga")):
+        checks.fault("only_reads", "is allowed only for a read-only step that calls a method")
+
+
+def driven_saga(checks: Checks, saga_id: str, driver: int) -> SagaId:
+    if driver < 1:
+        checks.fault("driver", "is required: the number that OpenSaga returned; if that was 0, open with resume")
+    return checks.saga_id("saga_id", saga_id)
+
+
+def step_name(checks: Checks, name: str) -> StepName:
+    return StepName(checks.text("step", name, STEP_NAME, example="reserve_1"))
+
+
+def _answers_step(step: StepName, saga: Saga) -> bool:
+    """Whether `ExecuteStep` returns. The run of a saga function does not stay alive to wait for an operator."""
+    action = saga.intent(step, ACTION)
+    if saga.failure is not None or has_outcome(action):
+        return True
+    return saga.plan.is_function and action is not None and action.state is IntentState.PARKED
+
+
+def action_of(saga: Saga, step: StepName) -> Intent:
+    action = saga.intent(step, ACTION)
+    assert action is not None, "a call or effect is written together with its intent"
+    return action
+
+
+def saga_failure(saga: Saga) -> saga_pb2.Failure | None:
+    return None if saga.failure is None else mapping.failure_message(saga.failure)

@@ -1,0 +1,168 @@
+"""Turns the steps of a request into `AddedStep`s, and caches the templates that sagas share."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
+
+from cachetools import LRUCache
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from msgspec import Struct
+from msgspec.structs import replace
+
+from amends._shared.batching import DescriptorSet, LeanContext
+from amends._shared.threads import to_thread
+from amends.v1 import saga_definition_pb2 as definition_pb
+from amends.v1 import saga_service_pb2 as pb
+from amends_coordinator.auth.caller import current_caller
+from amends_coordinator.auth.policy import require_plans
+from amends_coordinator.core.model.added_steps import (
+    CLIENT_PREFIX,
+    LAUNCH,
+)
+from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.definitions.added_steps import (
+    RequestedSteps,
+    empty_definition,
+    resolve_header,
+)
+from amends_coordinator.definitions.errors import InvalidDefinitionError
+from amends_coordinator.definitions.plans import as_stored
+from amends_coordinator.grpc_api.handlers import parse_request
+from amends_coordinator.grpc_api.trace_context import trace_context
+from amends_coordinator.logger import log_step_warning
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from amends_coordinator.core.model.added_steps import AddedStep
+    from amends_coordinator.core.model.plan import StoredDefinition
+    from amends_coordinator.definitions.protobuf.participant_types import AnnouncedTypes, TypeSource
+    from amends_coordinator.grpc_api.dependencies import ApiDependencies
+    from amends_coordinator.grpc_api.handlers import Context
+
+DEFAULT_NAME = "saga"
+CACHED_TEMPLATES = 1_000
+
+
+class Batched(Struct, LeanContext, frozen=True):
+    """Takes the place of the gRPC context for a request from the start stream."""
+
+    headers: tuple[tuple[str, str], ...]
+    descriptors: DescriptorSet | None
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return self.headers
+
+
+Origin: TypeAlias = "Context | Batched"
+_StepRequest: TypeAlias = pb.OpenSagaRequest | pb.ExecuteStepRequest | pb.AnnounceStepRequest | pb.CommitSagaRequest
+
+
+class TemplateCache:
+    """Resolves and stores each template once. Entries expire when a participant's descriptors change."""
+
+    def __init__(self, dependencies: ApiDependencies) -> None:
+        self._definitions = dependencies.definitions
+        self._registry = dependencies.registry
+        self._sagas = dependencies.runner.added_steps
+        self._clock = dependencies.clock
+        self._propagators = dependencies.settings.propagators
+        self._announced: tuple[TypeSource, ...] = ()
+        self._cache: LRUCache[bytes, StoredDefinition] = LRUCache(CACHED_TEMPLATES)
+        self._resolving = asyncio.Lock()
+        self._warn = dependencies.warn_of_step or log_step_warning
+
+    async def header(self, request: pb.OpenSagaRequest, context: Origin) -> StoredDefinition:
+        """Return the definition for a new saga."""
+        header = empty_definition(request.name or DEFAULT_NAME)
+        header.compensation_failure_policy = request.compensation_failure_policy
+        if request.HasField("timeout"):
+            header.timeout.CopyFrom(request.timeout)
+        if not request.HasField("on_dead_letter"):
+            return await self._stored(header.SerializeToString(), partial(resolve_header, header))
+
+        header.on_dead_letter.CopyFrom(request.on_dead_letter)
+        descriptors = _descriptors(request, context)
+
+        def resolve(announced: AnnouncedTypes) -> definition_pb.SagaDefinition:
+            header.descriptors.CopyFrom(parse_request(FileDescriptorSet, descriptors.data))
+            return resolve_header(header, announced)
+
+        return await self._authorized(descriptors.digest + header.SerializeToString(deterministic=True), resolve)
+
+    async def steps(self, requested: RequestedSteps, request: _StepRequest, context: Origin) -> tuple[AddedStep, ...]:
+        """Validate steps and return them once their template is durable. Each notes the span that sent it."""
+        descriptors = _descriptors(request, context)
+        is_new = False
+
+        def resolve(announced: AnnouncedTypes) -> definition_pb.SagaDefinition:
+            nonlocal is_new
+            is_new = True
+            return requested.template(parse_request(FileDescriptorSet, descriptors.data), announced)
+
+        stored = await self._authorized(descriptors.digest + requested.shape(), resolve)
+        steps = requested.instantiate(self._definitions.compiled(stored))
+        if is_new:
+            await self._check(requested, stored, SagaId(request.saga_id))
+
+        metadata = context.invocation_metadata()
+        traceparent = trace_context(metadata).restricted_to(self._propagators).traceparent if metadata else ""
+        if not traceparent:
+            return steps
+        return tuple(replace(step, traceparent=traceparent) for step in steps)
+
+    async def _check(self, requested: RequestedSteps, template: StoredDefinition, saga_id: SagaId) -> None:
+        compiled = self._definitions.compiled(template)
+        timeout_us = 0  # Only the warning about an idempotency window needs the saga's timeout.
+        if any(step.action.idempotency_window_us for step in compiled.plan.steps):
+            timeout_us = (await self._sagas.with_step(saga_id, LAUNCH)).saga.plan.timeout_us
+
+        for warning in requested.warnings(template, compiled, timeout_us):
+            name = self._sagas.loaded_definition_name(saga_id)
+            name = name or (await self._sagas.with_step(saga_id, LAUNCH)).saga.plan.name
+            self._warn(warning.within(name.removeprefix(CLIENT_PREFIX)))
+
+    async def _authorized(
+        self, shape: bytes, resolve: Callable[[AnnouncedTypes], definition_pb.SagaDefinition]
+    ) -> StoredDefinition:
+        """Return a stored definition that uses the participants' types, if the caller may make its calls."""
+        try:
+            stored = await self._stored(shape, partial(resolve, self._type_sources()))
+        except InvalidDefinitionError:
+            await self._registry.refresh()  # the participant may just have registered at another node
+            stored = await self._stored(shape, partial(resolve, self._type_sources()))
+        if (principal := current_caller.get().principal) is not None:  # all callers share the cache
+            require_plans(principal, self._definitions.plans(stored), self._registry.possible_services)
+        return stored
+
+    def _type_sources(self) -> tuple[TypeSource, ...]:
+        announced = self._registry.type_sources()
+        if announced != self._announced:  # unchanged sets are identical objects, which compare at once
+            self._cache = LRUCache(CACHED_TEMPLATES)
+        self._announced = announced
+        return announced
+
+    async def _stored(self, shape: bytes, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
+        cache = self._cache
+        key = hashlib.sha256(shape).digest()
+        if (stored := cache.get(key)) is None:
+            with self._sagas.timed():
+                async with self._resolving:
+                    if (stored := cache.get(key)) is None:
+                        candidate = await to_thread(self._resolved, resolve)
+                        stored = cache[key] = await self._definitions.register(candidate, make_default=False)
+        return stored
+
+    def _resolved(self, resolve: Callable[[], definition_pb.SagaDefinition]) -> StoredDefinition:
+        candidate = as_stored(resolve(), self._clock.now())
+        self._definitions.compiled(candidate)
+        return candidate
+
+
+def _descriptors(request: _StepRequest, context: Origin) -> DescriptorSet:
+    if isinstance(context, LeanContext) and context.descriptors is not None:
+        return context.descriptors
+    return DescriptorSet.of(request.descriptors.SerializeToString(deterministic=True))
