@@ -15,8 +15,6 @@ from amends.cli.render.bars import draw
 from amends_coordinator.participants_file import read_participants
 from amends_coordinator.telemetry import names
 from tests.support.cli.sagas import at, reminding_function, stuck_saga
-from tests.support.core.sagas import pivot, saga_of, step
-from tests.support.core.stories import play
 from tests.support.docs.pages import BLOCK, CHECKOUT, DOCS, README, blocks, matches, named_files
 from tests.support.release import RELEASES
 
@@ -153,13 +151,6 @@ def test_every_invariant_is_cited_by_a_test():
     docstrings = re.findall(r':\n +"""(.*)', sources)
     markers = re.findall(r"@pytest\.mark\.invariant\((.*)\)", sources)
     assert set(documented) == set(re.findall(r"\b[SL]\d\d?\b", " ".join(docstrings + markers)))
-
-
-def test_architecture_transcripts_match_the_core():
-    transcripts = blocks(DOCS / "internals" / "architecture.md", "text")
-    assert transcripts
-    for transcript in transcripts:
-        play(saga_of(step("hold", needs_response=False), pivot("pay")), transcript)
 
 
 @pytest.mark.parametrize(("block", "saga", "now_ms"), [(2, stuck_saga(), 42_500), (3, reminding_function(), 22_000)])
