@@ -19,6 +19,7 @@ PROTO_VENV := .venv-proto
 LOCK_VENV := .venv-lock
 DOCS_VENV := .venv-docs
 BENCH_VENV := .venv-bench
+RELEASE_VENV := .venv-release
 RUN := $(VENV)/bin
 # The number of parallel test processes. ARGS is passed to the target's command.
 WORKERS ?= 3
@@ -164,6 +165,13 @@ check-fresh: $(VENV)/.ready $(PROTO_VENV)/.ready ## Check that generated code an
 check-tidy: | $(if $(filter check,$(MAKECMDGOALS)),check-mypy)
 check-tidy: $(VENV)/.ready ## Check project rules and the SDK's typing examples (tests/static)
 	@$(RUN)/python -m pytest -q tests/static
+
+.PHONY: check-github
+check-github: $(RELEASE_VENV)/.ready ## Check the workflows, Dependabot's configuration and the issue form (needs actionlint; not part of check)
+	@$(RELEASE_VENV)/bin/check-jsonschema --builtin-schema vendor.dependabot .github/dependabot.yml
+	@$(RELEASE_VENV)/bin/check-jsonschema --builtin-schema vendor.github-issue-forms .github/ISSUE_TEMPLATE/*.yml
+	@PATH="$$PATH:$(CURDIR)/.tools/actionlint/bin" actionlint .github/workflows/*.yml
+	@echo "check-github: all good"
 
 ##@ Verification
 
@@ -326,13 +334,19 @@ trace-picture: $(VENV)/.ready ## Redraw the README's picture of a rollback (need
 .PHONY: jaeger
 jaeger: .tools/bin/jaeger ## Build the Jaeger that its test and trace-demo ARGS=--jaeger use (needs Go; ten minutes)
 
+.PHONY: dist
+dist: $(RELEASE_VENV)/.ready ## Build the sdist and, from it, the wheel into dist, and check both with twine
+	@rm -rf dist
+	@$(RELEASE_VENV)/bin/python -m build --quiet --no-isolation
+	@$(RELEASE_VENV)/bin/twine check --strict dist/*
+
 .PHONY: lock
 lock: $(LOCK_VENV)/.ready ## Update the lock files for all supported Python versions (needs PyPI)
 	@$(LOCK_VENV)/bin/python tools/lock.py $(ARGS)
 
 .PHONY: clean
 clean: ## Remove all build output, caches and virtual environments
-	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) $(BENCH_VENV) .venv-ci .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .node .tools build dist var
+	@rm -rf $(VENV) $(PROTO_VENV) $(LOCK_VENV) $(DOCS_VENV) $(BENCH_VENV) $(RELEASE_VENV) .venv-ci .pytest_tmp .pytest_cache .mypy_cache .ruff_cache .hypothesis .bench .go .node .tools build dist var
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 COMMON_TARGETS := demo test check format docs examples stack-demo trace-demo test-fast bench proto clean help-all
@@ -409,6 +423,10 @@ $(LOCK_VENV)/.ready: requirements/lock.txt tools/environment.py
 $(BENCH_VENV)/.ready: requirements/bench.txt tools/environment.py
 	$(check-python)
 	@$(PYTHON) tools/environment.py $(BENCH_VENV) --lock requirements/bench.txt
+
+$(RELEASE_VENV)/.ready: requirements/release.txt tools/environment.py
+	$(check-python)
+	@$(PYTHON) tools/environment.py $(RELEASE_VENV) --lock requirements/release.txt
 
 $(DOCS_VENV)/.ready: requirements/docs.txt tools/environment.py
 	$(check-python)

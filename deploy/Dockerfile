@@ -4,6 +4,7 @@ WORKDIR /src
 COPY requirements/image.txt requirements/image.txt
 RUN python -m venv /opt/amends && /opt/amends/bin/pip install --no-cache-dir --require-hashes -r requirements/image.txt
 COPY pyproject.toml README.md LICENSE ./
+COPY tools/hatch_readme.py tools/hatch_readme.py
 COPY proto proto
 COPY sdk sdk
 COPY coordinator coordinator

@@ -60,6 +60,7 @@ LOCKS = {
         "requirements/constraints.txt",
     ),
     "requirements/proto.txt": ("requirements/proto.in",),
+    "requirements/release.txt": ("requirements/release.in",),
     "requirements/lock.txt": ("requirements/lock.in",),
 }
 

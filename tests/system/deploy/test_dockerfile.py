@@ -21,10 +21,10 @@ def test_image_does_not_run_as_root(stage):
 @pytest.mark.slow
 def test_copied_files_build_the_wheel(tmp_path):
     context = (DEPLOY / "Dockerfile.dockerignore").read_text().split()
-    (tmp_path / "requirements").mkdir()
     for *sources, destination in map(str.split, instructions("build", "COPY")):
         for source in sources:
             assert f"!{source}" in context
+            (tmp_path / destination).parent.mkdir(exist_ok=True)
             copy = shutil.copytree if (CHECKOUT / source).is_dir() else shutil.copy
             copy(CHECKOUT / source, tmp_path / destination)
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel"], cwd=tmp_path, check=True)
