@@ -18,10 +18,10 @@ jobs:
       image: python:3.11-bookworm
       options: --init --privileged  # debootstrap and buildah mount file systems.
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0  # The compatibility tests run earlier releases from the history.
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v6
         with:
           go-version-file: participants/go/go.mod
           cache: false
@@ -32,3 +32,21 @@ jobs:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run ${{ matrix.stage }}
+
+  # Tests the newest Python packages. To adopt them, commit the lock files that this job uploads.
+  upgrade:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0  # The compatibility tests run earlier releases from the history.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make lock ARGS=--upgrade
+      - uses: actions/upload-artifact@v7
+        with:
+          name: requirements
+          path: requirements/*.txt
+      - run: make --keep-going check test

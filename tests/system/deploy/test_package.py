@@ -4,9 +4,11 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 
 import pytest
+import yaml
 
 import amends
 from tests.support.docs.pages import CHECKOUT, README
@@ -114,3 +116,11 @@ def test_wheel_from_the_sdist_has_absolute_links(tmp_path):
         metadata = archive.read(f"{name}.dist-info/METADATA").decode()
     assert metadata.endswith(with_absolute_links(README.read_text("utf-8"), REPOSITORY, tag=tag))
     assert problems(wheel, tag) == []
+
+
+def test_pull_requests_run_on_the_oldest_and_the_newest_python():
+    classifiers = tomllib.loads((CHECKOUT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
+    supported = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
+    workflow = yaml.safe_load((CHECKOUT / ".github/workflows/ci.yml").read_text("utf-8"))
+
+    assert workflow["jobs"]["test"]["strategy"]["matrix"]["python"] == [supported[0], supported[-1]]
