@@ -43,7 +43,10 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.saga import Intent, Saga
 
 IDLE_RECHECK_US = 250_000
-"""How often an expired idle timeout is checked while the ledger is not known to have been reachable."""
+"""How often to recheck an expired idle timeout until the ledger is known to have been up for all of it.
+
+During an outage of the ledger, a driver's requests cannot be stored, so its silence proves nothing.
+"""
 MAX_BUSY_EXTENSION_US = 120_000_000
 """Load extends a run's idle timeout by at most this, so a node that is always busy still notices a dead worker."""
 
@@ -122,7 +125,9 @@ def name_in_use(draft: Draft, name: StepName) -> CommandRefusedError:
 def append(draft: Draft, step: AddedStep) -> None:
     plan = plan_of(draft)
     session = session_of(draft)
-    # A signal may arrive at any time, so it does not show that the function has acted on an outcome.
+    # The new step depends on every step that has an outcome by now, because the driver may have acted on it. A rollback
+    # undoes them in the reverse of that order. A queued signal gets no dependencies, since it comes from outside and
+    # says nothing about what the function has seen.
     settled = () if step.role is StepRole.QUEUED_SIGNAL else plan.names(plan.frontier & draft.index.settled)
     draft.add_step(plan, replace(step, position=len(plan.added), settled=settled))
     if step.role not in _UNCOUNTED_ROLES:
@@ -130,7 +135,7 @@ def append(draft: Draft, step: AddedStep) -> None:
 
 
 def is_repeat(known: AddedStep, step: AddedStep) -> bool:
-    """Whether a step repeats a known one. Timeouts and descriptors may change when the client is redeployed."""
+    """Whether a step repeats a known one. Timeouts and descriptors may change when the driver is redeployed."""
     if (known.name, known.role) != (step.name, step.role):
         return False
     participants = {version.template.by_name[version.template_step].participant for version in (known, step)}
@@ -146,7 +151,7 @@ def is_repeat(known: AddedStep, step: AddedStep) -> bool:
         return True
     stored = old.with_default_marks(stored)
     sent = new.with_default_marks(sent)
-    # Either class may be the one with more fields.
+    # A deployment or its rollback may have changed the request's class, so either version may have more fields.
     return old.is_repeat(stored, sent) or new.is_repeat(stored, sent)
 
 
@@ -197,7 +202,9 @@ def adopt_session(draft: Draft, handover_time: Instant | None) -> None:
     if draft.at.ledger_uptime is not None and since + draft.at.report_grace_us >= now:
         for intent in draft.pending:
             if intent.by_client:
-                draft.put(intent)  # its update time tells `_report_deadline` of the takeover
+                # The client may have had no node to report its effect to. This write sets the intent's `updated_time`,
+                # from which `client_driven._report_deadline` counts a grace period.
+                draft.put(intent)
 
 
 def is_idle(draft: Draft) -> bool:
@@ -222,18 +229,22 @@ def idle_due_time(draft: Draft) -> Instant | None:
 def _idle_deadline(draft: Draft) -> Instant | None:
     if not guards.needs_driver(draft.saga):
         return None
-    may_await_call = True
+    calls_suspend_timeout = True
     if isinstance(draft.plan, FunctionPlan):
         launch = draft.intent(LAUNCH, ACTION)
         if launch is None or not has_live_run(draft.saga, launch):
             return None
-        # A wait may end during a long call. If the run has died, the next one must not wait for that call.
-        may_await_call = not draft.plan.has_waits or launch.state is IntentState.PENDING
+        # A pending call normally suspends the idle timeout. Once a function has begun a wait, only its launch does.
+        # Suppose that the worker dies during a slow call, and a signal then arrives. If the timeout were suspended, no
+        # new run would act on that signal until the call had ended.
+        calls_suspend_timeout = not draft.plan.has_waits or launch.state is IntentState.PENDING
 
     timers = draft.index.timers.lists
-    if timers and may_await_call:
+    if timers and calls_suspend_timeout:
         calls = draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))
-        if draft.plan.is_function:  # Nor must the function's other tasks stand still until a long step has ended.
+        # A long step never suspends a function's idle timeout. If the run died, the function's other tasks would stand
+        # still until that step had ended.
+        if draft.plan.is_function:
             calls = (call for call in calls if not draft.plan.by_name[call.step].action.heartbeat_us)
         if guards.client_awaits_call(calls):
             return None
@@ -242,6 +253,7 @@ def _idle_deadline(draft: Draft) -> Instant | None:
     uptime = draft.at.ledger_uptime
     since = session.active_time if uptime is None else max(session.active_time, uptime.since)
     if uptime is not None and draft.plan.is_function:
-        # The run's next request may be waiting for this node. To fail the run would add a replay to the load.
+        # While this node is overloaded, the run may be alive and its next request stuck in a queue. Failing the run
+        # would only add a replay to the load, so the timeout counts from when the node was last busy.
         since = Instant(max(since, min(uptime.busy_time, since + MAX_BUSY_EXTENSION_US)))
     return Instant(since + session.idle_timeout_us)

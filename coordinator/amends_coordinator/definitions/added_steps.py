@@ -1,8 +1,11 @@
 """Stores the steps that a saga function or a client adds while its saga runs, as ordinary definitions.
 
 The saga itself names a definition without those steps, which holds its timeout, failure policy and `on_dead_letter`.
-Each added step names a template: a definition that passed the usual validation, and whose literals were then removed.
-Sagas share templates. The literals stay with the saga, so retention removes them.
+For a client-driven saga, that definition is called its *header*.
+
+Each added step names a template: a definition that passed the usual validation, and whose *literals* were then removed.
+The literals are the values in its requests, such as the seat in `hold(seat)`. Without them, all sagas that make the
+same call share one template. The literals are stored with the saga, so retention removes them with it.
 """
 
 from __future__ import annotations
@@ -94,10 +97,14 @@ class RequestedSteps:
                     rename_sources(request, self._names[index], TEMPLATE_STEP)
 
     def shape(self) -> bytes:
-        """Return what determines the template, besides descriptors. Of the literals, that is which fields are set."""
+        """Return the template's cache key, apart from the descriptors.
+
+        The key says which fields of the literals are set, but has none of their values.
+        """
         values = [literals.value for _, _, literals in self._literals]
         for _, direction, literals in self._literals:
-            # An action's fields matter only to the warnings about a compensation that has arguments.
+            # An action's fields matter only to the warnings about a compensation that has literals of its own. If only
+            # actions have literals, their fields are left out, so that more steps share a cache entry.
             is_ignored = direction is ACTION and len(values) == len(self._names)
             literals.value = b"" if is_ignored else _field_numbers(literals.value)
         shape = self._definition.SerializeToString(deterministic=True)
@@ -162,7 +169,7 @@ def _literals_path(role: StepRole, index: int, direction: Direction) -> str:
 
 
 def _request_path(role: StepRole, path: str) -> str:
-    """Translate a field path of the definition into one of the client's request."""
+    """Translate a field path of the definition into one of the driver's request."""
     match = re.fullmatch(r"(?:steps|on_compensated)\[0\]\.(?P<step_field>.+)", path)
     if match is None or role is StepRole.COMMIT:
         return path

@@ -1,8 +1,11 @@
-"""Stops the long steps of a saga function that undoes their groundwork and goes on.
+"""Stops a saga function's long steps before the function undoes a step that they build on.
 
-A savepoint creates a database, and restores into it with `compensation=False`. If its delete overtook the restore, the
-later pieces would stay after a clean commit. So the run names the cancelled long steps that must stop. The engine tells
-them, the function's compensations wait for them, and each is then rejected like a call that was withdrawn.
+Suppose that a savepoint creates a database, and restores a backup into it with `compensation=False`. The function then
+undoes the savepoint, and goes on. If the delete overtook the restore, the pieces that the restore wrote afterwards
+would stay, and the saga would commit without a sign of them.
+
+So the run names the cancelled long steps that must stop. The engine tells them to, and the function's compensations
+wait until they have stopped. Each such step is then rejected, like a call that was withdrawn.
 
 The coordinator does this waiting, and not the run. A run that waited could not replay a history of release 0.10.0, in
 which the compensation came first, and would wait in vain at a node of that release.
@@ -34,7 +37,7 @@ _UNWATCHED = AttemptResult(outcome=Outcome.UNKNOWN, message="cancelled because i
 
 
 def stop(draft: Draft, name: StepName) -> None:
-    """Note that a cancelled call must stop, if it is a long step whose part can be dealt with."""
+    """Note that a cancelled call must stop, if it is a long step that can stop midway without an operator."""
     state = state_of(draft)
     is_new = name in state.cancelled and name not in state.stopping
     if is_new and guards.may_stop_midway(draft.plan.by_name[name], action_named(draft, name)):
@@ -42,7 +45,10 @@ def stop(draft: Draft, name: StepName) -> None:
 
 
 def doubt_dependents(draft: Draft, names: Iterable[StepName]) -> None:
-    """Mark the saga unproven for each long step that a new compensation neither follows nor waits for."""
+    """Mark the saga unproven for each of these long steps that may still write after a new compensation has run.
+
+    That applies to a step that is still running and has not been told to stop, and to one that has left a hung handler.
+    """
     for name in names:
         action = draft.intent(name, ACTION)
         if name in state_of(draft).stopping:

@@ -1,8 +1,11 @@
 """Settles the steps whose failure a saga function handles, and compensates single steps while the saga runs.
 
-A *tried* step succeeds, or is rejected without an effect. The ordinary rules retry it and look it up. Where they would
-roll the saga back, only this step is compensated, and its action stays `UNKNOWN` meanwhile. So it has no outcome, which
-holds back a pivot and the commit. A rollback that begins meanwhile finds a compensation in progress, and continues it.
+A *tried* step is that of a `try_call`, or of a `call` in a savepoint. The function may react to its failure with a
+fallback, so it must see a failure only once the step has no effect left.
+
+The ordinary rules retry a tried step and look it up. Where they would roll the saga back, only this step is
+compensated, and it is rejected after that. Its action stays `UNKNOWN` meanwhile. It thus has no outcome, so a pivot and
+the commit wait for it. A rollback that begins meanwhile finds the compensation in progress, and continues it.
 """
 
 from __future__ import annotations
@@ -44,7 +47,11 @@ def settle(draft: Draft, step: StepPlan) -> None:
 
 
 def compensate_alone(draft: Draft, step: StepPlan) -> None:
-    """Make a compensation due. A command may get here, and commands announce no calls."""
+    """Make one step's compensation due, without a rollback.
+
+    Its attempt is not announced here, because this may run in an operator's command or a relayed request, and only the
+    saga's executor sends calls.
+    """
     action = action_of(draft, step)
     if action.state is IntentState.SUCCEEDED and guards.rests_on_assumption(step, action):
         for assumption in assumptions_of_undo(step, action):
@@ -53,9 +60,11 @@ def compensate_alone(draft: Draft, step: StepPlan) -> None:
 
 
 def park_uncaught(draft: Draft, name: StepName) -> bool:
-    """Park a step whose failure a run has not caught, and take its outcome back. Return False if that is unsafe.
+    """Park a step whose failure the function has not caught, and remove that failure from the history.
 
-    The saga cannot roll back, and every further run would fail in the same way.
+    Past the point of no return the saga cannot roll back, and every further run would replay the same failure. Once the
+    step is parked, an operator can retry or resolve it. Return False if that is unsafe, because the history has gone on
+    from the failure, or the step has run and was undone.
     """
     action = draft.intent(name, ACTION)
     state = state_of(draft)

@@ -35,7 +35,7 @@ MAX_STEPS = 2_000
 """Keeps a compensated saga, without its payloads, within one default gRPC message. Commit steps do not count."""
 
 MAX_PATCHES = 100
-"""The saga's row holds the markers, and every decision writes that row."""
+"""Patches are stored in the saga's row, which every decision writes, so their number must stay small."""
 
 LAUNCH = StepName("amends_run")
 """The call that begins each run of a saga function. `amends._shared.saga_functions` has these names for the SDK."""
@@ -66,7 +66,7 @@ def signal_of(step: StepName) -> StepName:
 
 
 class Patch(Struct, frozen=True):
-    """The marker of an edit to a saga function. Code that does not know the edit may ignore a retired one.
+    """Records that a saga takes the new branch of a patch. A replay need not reach a patch that `is_retired`.
 
     Attributes:
         created_time: Only operators read it, so an older node may drop it.
@@ -80,14 +80,19 @@ class Patch(Struct, frozen=True):
 class FunctionState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a saga function adds to its session. See `core.functions`.
 
+    During a rolling upgrade, a node of an older release may write this state, and drops the fields that it does not
+    know. The notes below say what happens then.
+
     Attributes:
         outcome_count: The highest `Intent.outcome_number`.
         waits: The open sleeps and waits for a signal, oldest first.
         pivot: The pivot that has no outcome yet.
         abort_message: The reason of an abort that waits for that outcome.
-        listener: The run that has seen all outcomes and listed `waits`, or 0. An older node drops it, which is safe.
+        listener: The number of the live run if it has listed `waits` since the last outcome, or else 0. An older node
+            drops it, which is safe.
         early_waits: From the point of no return on, the waits that the function asked for before it.
-        past_pivot_waits: The listed waits that never become early. An older node drops them until the next list.
+        past_pivot_waits: The waits that never join `early_waits`, such as those with `past_pivot=True`. An older node
+            drops them until the run lists its waits again.
         cancelled: The calls that the function has cancelled, until they have an outcome. An older node drops them.
         stopping: Those of them that are long steps and must stop. An older node drops them, and lets them go on.
         compensating: The steps whose compensation the function has asked for, until that has ended.
@@ -140,8 +145,9 @@ class DriverSession(Struct, frozen=True, kw_only=True):
         driver: The number of the client or run that may add steps. In a saga function, all runs below it have ended.
         token: Identifies the `OpenSaga` request that received this number.
         active_time: When the idle timeout last restarted, by the clock of `node`.
-        committing: A commit was accepted, so the client is no longer needed.
-        step_count: Excludes `on_compensated` steps. Lists and purged sagas have no steps to count.
+        committing: A commit was accepted, so the driver is no longer needed.
+        step_count: Excludes `on_compensated` steps and queued signals. It is stored because a listed or purged saga
+            is read without its steps.
         rejected_count: The number of steps that were rejected before the commit.
         restored: The saga was open in a restored backup, and is still open. See `core.operations.restore`.
     """
@@ -198,8 +204,8 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
     Attributes:
         template: A stored definition with the step's methods and options but no payloads. Sagas share templates.
-        settled: The steps that settled since the previous step was added. This step and all later ones depend on them,
-            so the dependencies of n steps take n names.
+        settled: The steps that got an outcome since the previous step was added. This step and all later ones depend
+            on them. Each name is thus stored once, and not again with every later step.
         request: The literal fields of the action's request. The next two attributes are those of the other calls.
         traceparent: The trace context of the request that added the step.
         only_reads: See `StepPlan`. The template does not hold it, so that the template keeps its version.
@@ -226,7 +232,7 @@ class AddedStep(Struct, frozen=True, kw_only=True):
 
     @property
     def wait_us(self) -> int:
-        """A wait's length, 0 if it has no end, or its end for `UNTIL_ROLES`. `effect_timeout_us` stores it."""
+        """A wait's length, or 0 if it has no end. For `UNTIL_ROLES`, it is the time at which the wait ends instead."""
         return self.effect_timeout_us
 
     def to_plan(self) -> StepPlan:
@@ -241,7 +247,10 @@ class AddedStep(Struct, frozen=True, kw_only=True):
         return step
 
     def _instantiate(self) -> StepPlan:
-        """An effect is an action without a method, whose response is the report."""
+        """Build the step's plan from its template.
+
+        A client's effect becomes an action without a method, whose response is the client's report.
+        """
         if self.role in SLEEP_ROLES:
             form = SleepPlan(duration_us=self.wait_us) if self.role is StepRole.SLEEP else SleepPlan(is_until=True)
             return StepPlan(name=self.name, kind=StepKind.READ_ONLY, after=(), action=NO_CALL, form=form)
@@ -494,7 +503,7 @@ class AddStep(Struct, frozen=True):
     by_run: bool = False
     """Whether the run of a saga function sent it. Such a step may be a pivot, retriable or a child saga."""
     outcome_count: int | None = None
-    """The outcomes that the run has seen, if the step must not begin before it has seen all that are due."""
+    """How many outcomes the run has seen. If set, a new step is refused while there is another: see `require_seen`."""
     status: Status | None = None
     """Replaces the function's status, as in the other requests of a run."""
     is_cancelled: bool = False
@@ -504,7 +513,7 @@ class AddStep(Struct, frozen=True):
 
     @property
     def announcement(self) -> str:
-        """What tells a retry of this request from another attempt at its effect."""
+        """The id that tells a retry of this request from a request for another attempt at the same effect."""
         return self.request_id or f"driver {self.driver}"
 
 
@@ -578,7 +587,7 @@ class EndRun(Struct, frozen=True):
 
 
 class Listen(Struct, frozen=True):
-    """Begin the waits of a live run, and let one of them end."""
+    """List the open waits of a live run. New ones begin, unlisted ones are dropped, and one may then end."""
 
     driver: int
     suspension: Suspension
@@ -596,7 +605,7 @@ class Compensate(Struct, frozen=True):
 
 
 class AddPatch(Struct, frozen=True):
-    """Store a marker, unless the saga function has one of that name."""
+    """Record a patch, unless the saga has one of that name."""
 
     driver: int
     patch: Patch

@@ -86,7 +86,8 @@ class AddedStepService:
         else:
             serving = self._execute_call(request, context)
 
-        # Thousands of calls may wait for a minute, each with a request of 1 MiB. So no frame that waits keeps one.
+        # Thousands of these RPCs may wait for a minute, each with a request of 1 MiB. A suspended coroutine keeps its
+        # local variables alive, so each function on this path deletes `request` before its long wait.
         del request
         return await serving
 
@@ -106,7 +107,8 @@ class AddedStepService:
         if request.options.on_unknown == definition_pb.ON_UNKNOWN_COMPENSATE:
             role = StepRole.TRY_UNPROVEN
             if request.options.action.HasField("saga"):
-                # A child saga has no compensation, so validation would refuse the option. The role remembers it.
+                # The step of a child saga has no compensation, so validation would refuse this option. `role` has
+                # already recorded the function's choice.
                 request.options.ClearField("on_unknown")
 
         calling = self._add_and_wait(request, role, checked, context)
@@ -124,7 +126,7 @@ class AddedStepService:
         return pb.ExecuteStepResponse(saga_failure=saga_failure(stored.saga))
 
     async def _check_request(self, request: pb.ExecuteStepRequest) -> _Checked:
-        """Validate a request that adds a step. Only a worker of the saga's function may speak for a run."""
+        """Validate a request that adds a step. If a run has sent it, the caller must be a worker of that function."""
         checks = Checks()
         saga_id = driven_saga(checks, request.saga_id, request.driver)
         name = step_name(checks, request.step)
@@ -168,7 +170,7 @@ class AddedStepService:
         waiting = self._sagas.submit_and_wait(
             checked.saga_id,
             command,
-            until=partial(_answers_step, checked.name),
+            until=partial(_is_ready_to_answer, checked.name),
             timeout_s=checked.wait_s,
             on_stored=release_request,
         )
@@ -190,7 +192,9 @@ class AddedStepService:
         checks.raise_if_any()
         if request.HasField("after_outcome_count"):
             return await self._runs.poll_outcomes(saga_id, request)
-        # A node of 0.6.0 ends any wait that has begun, even during a pivot. So no wait begins early beside such a node.
+        # A live run normally begins its waits here, while its steps go on. A node of release 0.6.0 would end such a
+        # wait even during a pivot, so the function could see a cancellation after it has paid. While such a node is
+        # running, the request therefore counts only as a heartbeat.
         if request.HasField("suspension") and not await self._runs.older_node_ids():
             return await self._runs.listen(saga_id, request)
         if (principal := current_caller.get().principal) is not None:
@@ -204,7 +208,10 @@ class AddedStepService:
     def check_step(
         self, checks: Checks, step: definition_pb.Step, prefix: str, *, readable: str | None, by_run: bool = False
     ) -> None:
-        """Check what template validation cannot. Bindings may read only the step `readable`, unless it is None."""
+        """Check the rules for an added step that the validation of definitions does not know.
+
+        The step's bindings may read only the step named `readable`. With None, they may read any step.
+        """
         for field, _ in step.ListFields():
             if field.name not in _STEP_FIELDS:
                 checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
@@ -248,8 +255,11 @@ def step_name(checks: Checks, name: str) -> StepName:
     return StepName(checks.text("step", name, STEP_NAME, example="reserve_1"))
 
 
-def _answers_step(step: StepName, saga: Saga) -> bool:
-    """Whether `ExecuteStep` returns. The run of a saga function does not stay alive to wait for an operator."""
+def _is_ready_to_answer(step: StepName, saga: Saga) -> bool:
+    """Whether `ExecuteStep` can return, because its step has an outcome or the saga has failed.
+
+    For a saga function, a parked step counts too. Its run would otherwise stay alive to wait for an operator.
+    """
     action = saga.intent(step, ACTION)
     if saga.failure is not None or has_outcome(action):
         return True

@@ -1,7 +1,8 @@
 """Handles `StartSaga` for both the unary RPC and the start stream.
 
-Starts with a large input may wait for their sagas only while those inputs total `message_budget.CAPACITY_BYTES`. A
-further one returns as soon as its saga is stored, and the client continues with `WaitSaga`.
+A start that waits for its saga keeps several copies of its input in memory. So the large inputs of all waiting starts
+may total only about `message_budget.CAPACITY_BYTES`. Beyond that, a large start returns as soon as its saga is stored,
+and the client continues with `WaitSaga`.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class StartHandler:
             write_summary(response.saga, stored, definition)
             return response
 
-        # A start keeps several copies of its input while it waits. Without room for them, the client uses `WaitSaga`.
+        # If the waiting starts already hold too much memory, this one returns at once. The module docstring says why.
         input_bytes = len(stored.saga.input)
         held_bytes = input_bytes if input_bytes > SMALL_BYTES else 0
         if held_bytes and self._waiting_bytes >= CAPACITY_BYTES:
@@ -98,14 +99,15 @@ class StartHandler:
         for name in compiled.descendant_names:
             require_start(current_caller.get().principal, name)
 
-        # The builders are keyed by the step of their signal, and "" stands for the input.
+        # A Python payload that was sent as JSON is *unbuilt* until a service has run its constructor: see
+        # `engine.building`. `payload_builders` is keyed by a signal's step, and "" stands for the saga's input.
         unbuilt = "" in compiled.payload_builders and not request.input_built
         metadata = tuple(sorted(request.metadata.items())) if request.metadata else ()
         try:
             try:
                 canonical = compiled.canonical_input(type_name(payload), payload.value, sender=sender, unbuilt=unbuilt)
             except UnbuiltPayloadError as error:
-                # A repeat must succeed even if the builder is down, or its validators would now refuse the input.
+                # A repeated start must find its saga even if that service is down, or would now refuse the input.
                 if request.saga_id and (existing := await self._ledger.load_outline(SagaId(request.saga_id))):
                     return await self._existing(request, existing, compiled)
                 build_request = BuildRequest(
@@ -180,7 +182,8 @@ class StartHandler:
         sent_type = type_name(request.input)
         value = request.input.value
         candidates = [value]
-        # A deployment may have edited the input's class. The marks tell which added fields have their defaults.
+        # A deployment may have added a field to the input's class between a start and its repeat. The repeat must still
+        # match, so the payload's marks are used to tell which added fields only have their defaults.
         if requested.version != compiled.version and sent_type == requested.input_type:
             descriptor = requested.schema.message(sent_type)
             candidates = [with_default_marks(descriptor, value)]

@@ -94,7 +94,7 @@ class TemplateCache:
         return await self._authorized(descriptors.digest + header.SerializeToString(deterministic=True), resolve)
 
     async def steps(self, requested: RequestedSteps, request: _StepRequest, context: Origin) -> tuple[AddedStep, ...]:
-        """Validate steps and return them once their template is durable. Each notes the span that sent it."""
+        """Validate steps and return them once their template is durable. Each gets the request's `traceparent`."""
         descriptors = _descriptors(request, context)
         is_new = False
 
@@ -106,7 +106,7 @@ class TemplateCache:
         stored = await self._authorized(descriptors.digest + requested.shape(), resolve)
         steps = requested.instantiate(self._definitions.compiled(stored))
         if is_new:
-            await self._check(requested, stored, SagaId(request.saga_id))
+            await self._report_warnings(requested, stored, SagaId(request.saga_id))
 
         metadata = context.invocation_metadata()
         traceparent = trace_context(metadata).restricted_to(self._propagators).traceparent if metadata else ""
@@ -114,7 +114,7 @@ class TemplateCache:
             return steps
         return tuple(replace(step, traceparent=traceparent) for step in steps)
 
-    async def _check(self, requested: RequestedSteps, template: StoredDefinition, saga_id: SagaId) -> None:
+    async def _report_warnings(self, requested: RequestedSteps, template: StoredDefinition, saga_id: SagaId) -> None:
         compiled = self._definitions.compiled(template)
         timeout_us = 0  # Only the warning about an idempotency window needs the saga's timeout.
         if any(step.action.idempotency_window_us for step in compiled.plan.steps):
@@ -134,13 +134,15 @@ class TemplateCache:
         except InvalidDefinitionError:
             await self._registry.refresh()  # the participant may just have registered at another node
             stored = await self._stored(shape, partial(resolve, self._type_sources()))
-        if (principal := current_caller.get().principal) is not None:  # all callers share the cache
+        # Another caller may have put this definition in the cache, so the permission is checked on every use.
+        if (principal := current_caller.get().principal) is not None:
             require_plans(principal, self._definitions.plans(stored), self._registry.possible_services)
         return stored
 
     def _type_sources(self) -> tuple[TypeSource, ...]:
         announced = self._registry.type_sources()
-        if announced != self._announced:  # unchanged sets are identical objects, which compare at once
+        # This comparison is cheap, because the registry returns the same objects until they change.
+        if announced != self._announced:
             self._cache = LRUCache(CACHED_TEMPLATES)
         self._announced = announced
         return announced
