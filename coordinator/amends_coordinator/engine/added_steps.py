@@ -2,19 +2,24 @@
 
 The driver is the current run of a saga function, or the client of a client-driven saga.
 
-The node that receives a request becomes the saga's owner, so nodes never forward requests. While another node has a
-call in flight, the request waits for that attempt to end. A saga function must react to a signal during a long
-step, so its request is then written as a command, which the owner notices at its next sweep.
+The node that receives a request becomes the saga's owner, so nodes never forward requests. It cannot do so while the
+present owner has a call in flight, and the request then waits for that attempt to end. A saga function cannot always
+wait that long: it may have to react to a signal during a long step. So its request is written to the ledger as a
+command instead, which the owner notices at its next sweep.
 
-A request never waits for room in the memory budget, because the sagas that fill it may run for long. Instead, requests
-load only a few large sagas at once, and one that does not fit leaves again once its request is stored. Its next call
-then waits in the ledger like that of a declared saga, which suspends the idle timeout. A heartbeat needs only an
-outline.
+A request that has waited for `BUSY_TIMEOUT_S` gets `SAGA_BUSY`, and the SDK sends it again.
 
-Commits and reports load their sagas ahead of steps. A request that has waited for `BUSY_TIMEOUT_S` gets `SAGA_BUSY`.
-While large sagas exceed the budget, a further large step of a saga that must leave memory gets `SAGA_BUSY` for up to
-`LONGEST_DEFERRAL_S`, and is then stored. Its call waits until the saga's calls in flight have ended. Until then, only
-the limit per saga bounds that saga's memory.
+A request never waits for room in the node's memory budget, because the sagas that fill it may run for a long time.
+These rules limit the memory of large sagas instead:
+
+* Requests load only a few large sagas at once. `CommitSaga` and the report of an effect go ahead of new calls. A
+  heartbeat usually needs only the saga's outline.
+* A saga that does not fit the budget leaves memory again once its request is stored. Its next call waits in the ledger,
+  like that of a declared saga, and the idle timeout does not run meanwhile.
+* A saga cannot leave while it has calls in flight, and each new step makes it larger. So while large sagas exceed the
+  budget, a further large step of a saga that must leave gets `SAGA_BUSY` for up to `LONGEST_DEFERRAL_S`. The step is
+  then stored, but its call waits until the calls in flight have ended. Until then, only the size limit per saga bounds
+  that saga's memory.
 """
 
 from __future__ import annotations
@@ -66,13 +71,13 @@ if TYPE_CHECKING:
 
 RETRY_DELAY_S = 0.05
 BUSY_TIMEOUT_S = 3.0
-"""How long a request waits for its saga. Past the client's deadline, the client would take this node for dead."""
+"""How long a request waits for its saga. If the RPC timed out instead, the SDK would take this node for dead."""
 
 HEARTBEAT_BUSY_TIMEOUT_S = 0.5
 """Replaces `BUSY_TIMEOUT_S` for a heartbeat."""
 
 LONGEST_DEFERRAL_S = 15.0
-"""How long a large step stays in the client while memory is full. Every SDK retries `SAGA_BUSY` for a minute."""
+"""How long a large step is refused with `SAGA_BUSY` while memory is full. Every SDK retries that for a minute."""
 
 DEFERRED_STEP_COUNT = 10_000
 
@@ -103,8 +108,11 @@ class AddedStepEngine:
         self._watch_hub = hub
         self._commands = commands
         self._loading = ByteSemaphore(int(context.settings.max_running_bytes * LOADING_FRACTION))
-        self._queued_calls = asyncio.Lock()  # only one waits for `_loading`, so commits and reports pass the others
-        self._deferred: LRUCache[tuple[SagaId, StepName], float] = LRUCache(DEFERRED_STEP_COUNT)  # since when
+        # A call takes this lock before it waits for `_loading`, so that at most one call is in that queue. Other
+        # requests skip the lock, and so overtake the rest of the calls.
+        self._queued_calls = asyncio.Lock()
+        # When each large step was first refused, in `Clock.elapsed_s` time.
+        self._deferred: LRUCache[tuple[SagaId, StepName], float] = LRUCache(DEFERRED_STEP_COUNT)
 
     def new_token(self) -> str:
         return self._ids.token()
@@ -299,21 +307,26 @@ class AddedStepEngine:
         stored = _require_session(saga_id, await self._context.ledger.load_outline(saga_id))
         if stored.paused_time is not None:
             return stored
-        # After a node dies, all its clients poll here. Futile takeovers would occupy the ledger's writer.
+        # A takeover cannot succeed while another owner has a call in flight, so it is not even tried. After a node
+        # dies, all its drivers keep retrying here, and their futile takeovers would occupy the ledger's writer.
         is_calling = any(intent.in_flight and not intent.by_client for intent in stored.saga.intents)
         if stored.owner is None or (stored.owner != self._context.node and not is_calling):
             return _require_session(saga_id, await self._context.ledger.take_over(saga_id))
         return stored
 
     def _record_heartbeat(self, outline: Saga, request: DriverRequest, end_s: float) -> bool:
-        """Keep the idle timeout from expiring while a request waits. Return whether that completes the request."""
+        """Note in memory that the driver is alive, so that the idle timeout does not expire while its request waits.
+
+        Return True if the request needs nothing more, so that its large saga need not be loaded.
+        """
         session = outline.session
         at = self._context.event_context()
         if not isinstance(request, Resume | Report):
             require_driver(outline, request.driver)
         if session is None or not guards.needs_driver(outline):
             return isinstance(request, KeepAlive)
-        # The ledger must name this node, or the previous one could take the saga back and find it idle.
+        # A heartbeat may skip the write only if the stored session already names this node. Otherwise the previous node
+        # could take the saga back. It would see its own name, keep the old idle timeout, and find it expired.
         is_complete = isinstance(request, KeepAlive) and session.node == at.node and not session.restored
         wait_s = 0.0 if is_complete else end_s - self._context.clock.elapsed_s()
         return self._context.heartbeats.record(outline, at, wait_s=wait_s) and is_complete

@@ -43,9 +43,11 @@ WAIT_STATES = frozenset({SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.C
 class Subscription:
     """One reader's view of a saga. Only the latest version is kept, so a slow reader holds one saga in memory.
 
-    With `takes_outlines`, a version may lack large payloads, as from `Ledger.load_outline`. With `reloads`, the
-    reader can load the saga again, so a large version that it does not wait for is not kept. It receives versions
-    while its `with` block runs.
+    The subscription receives versions while its `with` block runs. Its arguments say what the reader needs:
+
+    * `wakes` tells whether a version is one that the reader waits for.
+    * With `takes_outlines`, a version may lack large payloads, as from `Ledger.load_outline`.
+    * With `reloads`, the reader can load the saga again, so a large version that does not wake it is not kept.
     """
 
     def __init__(
@@ -122,7 +124,7 @@ class Subscription:
 
 
 _Table: TypeAlias = dict[SagaId, dict[Subscription, None]]
-"""The subscriptions of each saga. They are ordered, so that rehearsals repeat."""
+"""The subscriptions of each saga. Unlike a set, the inner dict wakes them in the same order in every rehearsal."""
 
 
 class _Sent(NamedTuple):
@@ -202,7 +204,9 @@ class WatchHub:
                         return
 
                     if subscription.latest is None and subscription.version > sent.version:
-                        subscription.version = sent.version  # after an outage, a poll finds the dropped version
+                        # `publish` has dropped a large version to save memory, so it is loaded again. The version
+                        # number goes back first. If the load fails in an outage, a later poll then still sees news.
+                        subscription.version = sent.version
                         with suppress(LedgerUnavailableError):
                             if await self._snapshot(saga_id, subscription) is None:
                                 raise UnknownSagaError(saga_id)
@@ -215,7 +219,10 @@ class WatchHub:
             self._watcher_count -= 1
 
     async def _pause(self, saga_id: SagaId, sent: _Sent, subscription: Subscription) -> None:
-        """Delay the next message, longer for a larger saga since each holds all of it. A new state ends the delay."""
+        """Delay the next message of a watch, unless the saga changes its state or is no longer due.
+
+        Every message holds the whole saga, so the delay grows with the number of its intents.
+        """
 
         def is_urgent(saga: Saga) -> bool:
             return saga.state is not sent.state or saga.due_time is None
@@ -331,7 +338,8 @@ def ends_wait(saga: Saga) -> bool:
 
 
 def _has_result(step: StepName, saga: Saga) -> bool:
-    is_unanswerable = saga.failure is not None and REPLY_INFIX in step  # A rollback may take long.
+    # A saga that has failed answers no more questions, so the sender need not wait for the end of a long rollback.
+    is_unanswerable = saga.failure is not None and REPLY_INFIX in step
     return ends_wait(saga) or is_unanswerable or saga.result_of(step) is not None
 
 

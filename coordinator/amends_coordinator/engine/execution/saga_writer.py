@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 LEDGER_RETRY_DELAY_S = 0.5
 SLOW_WRITE_US = 250_000
-"""A write that takes longer is not charged to the attempts that it announces."""
+"""If a write takes longer than this, its time does not count against the retry budgets of the attempts it records."""
 
 _NOT_SENT = Outcome.NOT_SENT
 
@@ -79,7 +79,8 @@ class SagaWriter:
     async def write(self, event: Event, queued: deque[Event | Submission | None]) -> tuple[Decision, Saga]:
         """Decide an event and write what has changed. Return the decision and the saga that it was made on.
 
-        Answers of a large fan-out that share the write are removed from the front of `queued`.
+        In a large fan-out, the answers at the front of `queued` may be decided and written together with `event`. They
+        are then removed from `queued`.
         """
         context = self._context
         admission = self._admission
@@ -110,7 +111,9 @@ class SagaWriter:
             try:
                 version = await self._append(decision)
             except SupersededError as superseded:
-                self._replace(superseded.current)  # its writer has reported its own state change
+                # Another writer, such as an abort, came first, and has reported its own change to telemetry. The event
+                # is decided again on that version.
+                self._replace(superseded.current)
                 continue
 
             waited_us = (context.clock.now() - at.now) if decision.records.announced else 0
@@ -142,12 +145,14 @@ class SagaWriter:
             size_bytes=self._admission.share.size_bytes - self._step_bytes,
         )
 
-        # Every retry sends the same `Write`, because the ledger recognises a stored one by its number.
+        # A write may have been stored although its reply was lost. So every retry sends the same `Write`, which the
+        # ledger recognises by its number.
         while True:
             began_s = context.clock.elapsed_s()
             try:
                 version = await context.pacing.write(write.saga.plan.name, partial(context.ledger.append, write))
-                # A write proves that this node is not fenced. On a shared ledger, only heartbeats renew the lease.
+                # A write proves that this node is not fenced, so it renews the lease. On a shared ledger this call does
+                # nothing, because only the node's heartbeats count there.
                 context.lease.renew(began_s)
                 return version
             except LedgerUnavailableError:

@@ -35,24 +35,24 @@ class Decider(Protocol):
 
 
 class Submission(Struct, frozen=True):
-    """A client's request that waits for the executor."""
+    """A driver's request that waits for the executor."""
 
     request: DriverRequest
     result: asyncio.Future[StoredSaga | None]
 
     def abandon(self) -> None:
-        """Tell the client that the executor exited first."""
+        """Tell the waiting RPC that the executor exited first, so that it submits the request again."""
         if not self.result.done():
             self.result.set_result(None)
 
 
 class Submissions:
-    """Decides a client's requests, and keeps its saga in memory for the next one.
+    """Decides a driver's requests, and keeps its saga in memory for the next one.
 
     The executor is passed to each call, because a reference cycle would keep it in memory after it exits.
 
     Attributes:
-        expects_request: The saga's client is active, so the saga should stay in memory when it has no work.
+        expects_request: The saga's driver is active, so the saga should stay in memory when it has no work.
         evicted: `IdleSagas` has no room for the saga, so it leaves memory even if it is due soon.
     """
 
@@ -65,7 +65,7 @@ class Submissions:
         self.evicted = False
 
     def lingers(self, executor: Decider) -> bool:
-        """Return whether a saga without work stays in memory for its client."""
+        """Return whether a saga without work stays in memory for its driver's next request."""
         if not self.expects_request:
             return False
         is_kept = self._context.idle_sagas.keep(self._share, partial(self._release, executor))
@@ -107,7 +107,12 @@ class Submissions:
                 result.set_result(stored)
 
     async def _decide(self, executor: Decider, request: DriverRequest) -> None:
-        """Decide a request. If it writes nothing, check the version, because the executor's copy may be stale."""
+        """Decide a request, and decide it again if the executor's copy of the saga turns out to be stale.
+
+        A write detects a stale copy, but a request that is refused or changes nothing makes no write. So the version is
+        then read from the ledger. Otherwise a repeated step could be answered from a copy that lacks an abort which
+        another node has written.
+        """
         while True:
             version = executor.stored.version
             try:
