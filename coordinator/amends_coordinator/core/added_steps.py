@@ -246,7 +246,7 @@ def _idle_deadline(draft: Draft) -> Instant | None:
         # still until that step had ended.
         if draft.plan.is_function:
             calls = (call for call in calls if not draft.plan.by_name[call.step].action.heartbeat_us)
-        if guards.client_awaits_call(calls):
+        if guards.driver_awaits_call(calls):
             return None
 
     session = session_of(draft)

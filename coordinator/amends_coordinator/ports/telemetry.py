@@ -58,7 +58,7 @@ class Telemetry(Protocol):
         ...
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
-        """An executor raised an exception and will be restarted."""
+        """An executor raised an exception and will be restarted. The name is that of its metric and its log event."""
         ...
 
     def request_refused(self, method: str, reason: str) -> None:

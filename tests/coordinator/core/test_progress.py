@@ -7,7 +7,7 @@ import pytest
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.commands import RunNow
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed, Event, Started, Woken
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, Event, ExecutorFailed, Started, Woken
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import Direction, SagaState
@@ -54,7 +54,7 @@ def test_retry_and_adoption_are_not_progress() -> None:
     assert saga.intents[0].attempt == 3
     assert progress_s(saga) == 1
     assert saga.updated_time == 5 * SECOND
-    assert progress_s(after(saga, DriverFailed(at(10), "broken"))) == 1
+    assert progress_s(after(saga, ExecutorFailed(at(10), "broken"))) == 1
 
 
 def test_state_change_is_progress() -> None:

@@ -56,8 +56,8 @@ from amends_coordinator.core.model.events import (
     AttemptEnded,
     BindingFailed,
     Delivered,
-    DriverFailed,
     Event,
+    ExecutorFailed,
     Reported,
     Started,
     Woken,
@@ -190,7 +190,7 @@ def _event(saga: Saga, line: str, now_s: float) -> tuple[Event, float]:
     if line in ("start", "delivered"):
         return Started(at(now_s)) if line == "start" else _delivered(saga, now_s), now_s
     if line == "driver fails":
-        return DriverFailed(at(now_s), "a fault of the coordinator's own"), now_s
+        return ExecutorFailed(at(now_s), "a fault of the coordinator's own"), now_s
     if line.split()[0] == "adopt":
         return _adopted(line, now_s), now_s
     if line == "wake":

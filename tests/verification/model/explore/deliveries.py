@@ -34,8 +34,8 @@ from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
     Delivered,
-    DriverFailed,
     DriverRequested,
+    ExecutorFailed,
     Started,
     Woken,
 )
@@ -200,7 +200,7 @@ def _events(state):
     if saga.due_time is not None:
         yield int(saga.due_time >= FAR_US), Woken(moment(max(state.now, saga.due_time)))
         yield 1, Adopted(at)
-        yield 1, DriverFailed(at, "")
+        yield 1, ExecutorFailed(at, "")
     for call in saga.intents:
         if call.awaits_child and call.attempts:
             for found in CHILD_STATES:
@@ -255,7 +255,7 @@ def _decided(state, cause):
         report = children.result_of(saga) if children.owes_report(view) else None
         delivery = Delivery(letter_ids, report, children.status(view), saga.links)
     after = state._replace(saga=saga, now=cause.at.now, delivery=delivery)
-    return after, () if isinstance(cause, Command | DriverFailed) else tuple(_decision_violations(after, is_asked))
+    return after, () if isinstance(cause, Command | ExecutorFailed) else tuple(_decision_violations(after, is_asked))
 
 
 def _is_behind(saga):

@@ -22,9 +22,9 @@ from amends_coordinator.core.model.events import (
     Adopted,
     AttemptEnded,
     BindingFailed,
-    DriverFailed,
     Event,
     EventContext,
+    ExecutorFailed,
     Woken,
 )
 from amends_coordinator.core.model.ids import Instant
@@ -73,7 +73,7 @@ def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:
         yield Adopted(NOW)
         yield Adopted(moment(LONG_US))
     if scenario.driver_fails and not _is_at_rest(saga):
-        yield DriverFailed(NOW, "")
+        yield ExecutorFailed(NOW, "")
     if scenario.queues:
         yield from _queue_events(saga, scenario)
 

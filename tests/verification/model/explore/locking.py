@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import locks
 from amends_coordinator.core.model.commands import Command
-from amends_coordinator.core.model.events import DriverFailed
+from amends_coordinator.core.model.events import ExecutorFailed
 from amends_coordinator.core.model.locks import Blocker, Lock
 from amends_coordinator.core.model.states import ACTION, IntentState, SagaState
 
@@ -57,7 +57,7 @@ def violations(move):
     is_past_start = has_begun(saga) or saga.point_of_no_return_passed or saga.state is SagaState.COMMITTED
     if saga.lock_time is None and is_past_start:
         yield "S14: the saga runs without its locks"
-    if isinstance(move.cause, Command | DriverFailed):
+    if isinstance(move.cause, Command | ExecutorFailed):
         return
     if is_waiter(before):
         yield from _waiting(move)

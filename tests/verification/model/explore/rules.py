@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from amends_coordinator.core.model.answer import CONFLICT
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.commands import RetryDeadLetter, Terminate
-from amends_coordinator.core.model.events import Adopted, AttemptEnded, DriverFailed
+from amends_coordinator.core.model.events import Adopted, AttemptEnded, ExecutorFailed
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.instructions import (
     DIRECTION_OF,
@@ -272,7 +272,7 @@ def unblocks_predecessors(saga: Saga, name: StepName) -> bool:
 def nothing_is_held_back(move: Move) -> Iterator[str]:
     """Under CONTINUE, an unblocked compensation starts immediately."""
     saga = move.saga
-    if isinstance(move.cause, DriverFailed):
+    if isinstance(move.cause, ExecutorFailed):
         return  # this event only opens a dead letter
     if saga.state is not SagaState.COMPENSATING or saga.plan.failure_policy is FailurePolicy.HALT:
         return
@@ -611,7 +611,7 @@ def ended_sagas_are_not_due(move: Move) -> Iterator[str]:
     if (
         saga.state.ended
         and saga.due_time is not None
-        and not isinstance(move.cause, DriverFailed)
+        and not isinstance(move.cause, ExecutorFailed)
         and not any(intent.state is IntentState.PENDING or intent.awaits_child for intent in saga.intents)
     ):
         yield "the saga has ended and still has a due time"
@@ -676,7 +676,7 @@ def instructions_match_changes(move: Move) -> Iterator[str]:
     opened = saga.dead_letters[len(before.dead_letters) :]
     if tuple(instruction.letter for instruction in instructions if isinstance(instruction, Park)) != opened:
         yield "the Park instructions differ from the opened dead letters"
-    due = [] if saga.due_time is None or isinstance(move.cause, DriverFailed) else [saga.due_time]
+    due = [] if saga.due_time is None or isinstance(move.cause, ExecutorFailed) else [saga.due_time]
     is_queued = any(saga.intent(*key).waiting for key in move.cause.at.queued)  # its turn wakes the saga
     if not is_queued and [instruction.time for instruction in instructions if isinstance(instruction, WakeAt)] != due:
         yield "the saga is not woken at its due time"
