@@ -57,12 +57,16 @@ AfterStep: TypeAlias = Callable[[ExecuteStepRequest, ExecuteStepResponse], bool]
 
 KEEP_ALIVE_S = RUN_IDLE_TIMEOUT_S / 4
 BACKLOG_WAIT_S = 2.0
-"""A launch waits this long behind the queued requests of live runs, and is then turned away. Its run would otherwise
-spend its idle timeout in that queue, and each failure would add another run."""
+"""How long a launch waits for this worker's queue of outgoing requests to shrink, before the worker refuses it.
+
+A new run's requests would wait in that queue too. The coordinator would take the run for dead and launch another,
+which would make the queue longer still.
+"""
 HAND_OVER_S = 2.0
-"""A run that cannot be handed over in this time is launched again after its idle timeout."""
+"""How long a stopping worker waits for its runs to send `EndRun`. A run that does not is replaced only after its idle
+timeout."""
 REGISTER_AGAIN_S = 30.0
-"""The delay after a refused definition. A grant may be added, or an upgrade may end."""
+"""The delay before a refused definition is sent again. The token may have got a grant, or an upgrade may have ended."""
 
 _RUN_IS_OVER = (
     ClientClosedError,
@@ -74,7 +78,7 @@ _RUN_IS_OVER = (
 
 
 class Worker:
-    """The live runs of one participant process. It serves the launches of `calls`, and closes `transport`.
+    """The live runs of one participant process. `calls` passes it each launch. It owns `transport`, and closes it.
 
     Attributes:
         registered: Set once the coordinator has accepted or refused each definition.
@@ -98,13 +102,16 @@ class Worker:
         calls.launch = self.launch
 
     def register(self) -> None:
-        """Register the last function of each name in the background, so that a start by name finds it."""
+        """Register the definitions in the background, so that clients can start these sagas by name.
+
+        If several functions share a name, only the last one is registered.
+        """
         latest = {function.name: function for function in self._slots}
         with untraced():
             self._registering = asyncio.create_task(self._register_all(latest.values()), name="amends-definitions")
 
     async def launch(self, function: _Function, request: object, step: StepContext) -> None:
-        """Start a run, or raise `LimitReachedError`. The launch then waits at the coordinator."""
+        """Start a run, or raise `LimitReachedError`, which makes the coordinator queue the launch."""
         slots = self._slots[function]
         try:
             await self._transport.wait_for_room(BACKLOG_WAIT_S)
@@ -117,7 +124,7 @@ class Worker:
         if self._is_stopping:
             slots.release()
             raise LimitReachedError(function.launch.method.full_name, PAUSE_S, None)
-        if key in self._tasks:  # a duplicate
+        if key in self._tasks:  # The same launch has arrived twice, and its run has already begun.
             slots.release()
             return
 
@@ -125,7 +132,7 @@ class Worker:
             del self._tasks[key]
             slots.release()
 
-        # The run outlives the launch, so it must not inherit the current step.
+        # The run outlives the launch's RPC. Its empty `Context` keeps it from inheriting that RPC's `current_step()`.
         session = _RunSession(self._transport, step, slots, self.after_step)
         work = self._run(function, request, session, telemetry_context.get_current())
         self._tasks[key] = asyncio.create_task(work, name=f"run of saga {step.saga_id}", context=Context())
@@ -156,7 +163,8 @@ class Worker:
     async def _run(
         self, function: _Function, request: object, session: _RunSession, trace: telemetry_context.Context
     ) -> None:
-        # Only the function continues the launch's trace. The coordinator puts each step under the saga's own span.
+        # The function's own spans belong to the launch's trace. The run's RPCs need no trace context, because the
+        # coordinator puts each step under the saga's span itself.
         async def traced(run: Run) -> EndRunRequest:
             telemetry_context.attach(trace)
             return await invoke(function, run, request)
@@ -166,7 +174,8 @@ class Worker:
             try:
                 run = self.new_run(session.saga_id, await session.history(), session, StepRequests(function.name))
                 self._runs[run] = None
-                # A breakpoint in an async function stops the whole event loop, and such a stall is no idle time.
+                # A breakpoint in a blocking function stops only its thread, so `Run` would fail the function as idle.
+                # One in an async function stops the whole event loop, and `Run` does not count that time.
                 if function.is_blocking and session.launch.header(BREAKPOINTS):
                     run.idle_timeout_s = BREAKPOINT_PAUSE_S
                 run.mistakes.report_now = partial(self._warn_of_mistakes, function, run, has_returned=False)
@@ -179,11 +188,11 @@ class Worker:
             except _RUN_IS_OVER as error:
                 log.debug("a run has ended: %s", error)
             except Exception as error:  # noqa: BLE001 - the coordinator must hear of every failure
-                with suppress(AmendsError):  # The idle timeout then fails the run.
+                with suppress(AmendsError):  # Without `EndRun`, the coordinator fails the run at its idle timeout.
                     await session.end(self._ending_for(error, function, session.saga_id))
             finally:
                 if run is not None:
-                    self._warn_of_mistakes(function, run, has_returned=False)  # The run may have had no ending.
+                    self._warn_of_mistakes(function, run, has_returned=False)  # An exception skips the call above.
                     run.mistakes.report_now = None  # This breaks a reference cycle.
                     del self._runs[run]
                     await run.close()
@@ -254,7 +263,8 @@ class _RunSession:
         if self._is_first:
             return ()
         response = await self._session.send(self._rpcs.GetSagaHistory, GetSagaHistoryRequest(), "reading")
-        self._active_s = self._session.now()  # a slow read means a busy node, which heartbeats would only slow down
+        # Send no keep-alive right after a slow read. The node is busy then, and more requests would slow it further.
+        self._active_s = self._session.now()
         self.retired_patches = response.retired_patches
         return response.steps
 
@@ -312,7 +322,7 @@ class _RunSession:
                 raise self._session.not_running(saga.failure)
 
     async def end(self, ending: EndRunRequest) -> None:
-        # A run that has failed or is handed over may be in the middle of its history, with an old status.
+        # A run that fails or is handed over may be in the middle of its replay. Its status would overwrite a newer one.
         if self.status is not None and ending.WhichOneof("ending") not in (None, "error"):
             ending.status = self.status
             ending.status_json = self.status_json

@@ -1,4 +1,4 @@
-"""Records which steps belong to each savepoint of a run, and refuses those that could leave half a block."""
+"""Records which steps belong to each savepoint of a run, and refuses any that could keep it from being undone whole."""
 
 from __future__ import annotations
 
@@ -75,12 +75,17 @@ class Blocks:
     def must_hold(self, step: AskedCall) -> bool:
         """Whether an unsent call must wait until the first of the cancelled blocks is undone."""
         if step.is_unwanted and not step.is_harmless:
-            # Sending it only withdraws it, except in a restored saga, where it may have run and so runs to its end.
+            # A cancelled call is sent now only if it belongs to that first block. Sending it normally just withdraws
+            # it. But in a restored saga it may have run before, so the coordinator runs it to its end.
             return step not in next(iter(self.cancelled)).steps
         return not (step.is_discarded or step.on_compensated or isinstance(step, AskedCompensation))
 
     def require_ended_tasks(self) -> None:
-        """Check a quiet function. A task that a block has cancelled in its last line has ended by then."""
+        """Raise if a task has outlived its savepoint.
+
+        This is checked once the function is quiet, and not when the block exits. A task that the block cancels in its
+        last line needs some turns of the event loop to end.
+        """
         while self.succeeded:
             if self.succeeded.pop().live_tasks():
                 raise DefinitionError("a task outlives the savepoint that started it: await it inside the block")

@@ -26,9 +26,9 @@ StepRequest = Prepared[ExecuteStepRequest]
 STEP_WAIT_S = 5.0
 """The length of a long poll. A step without an outcome by then is slow, and a run does not stay in memory for it."""
 NO_WAIT_S = 0.001
-"""Only records or compares a step. Zero would select the coordinator's default."""
+"""The wait of a request that only records or compares a step. Zero would select the coordinator's default wait."""
 POLL_PAUSE_S = 0.2
-"""A poll may return at once, as that of a parked step does."""
+"""The pause between two long polls. One for a parked step returns at once, so the loop would otherwise spin."""
 
 
 class HandOverError(Exception):
@@ -43,13 +43,13 @@ class Coordinator(Protocol):
     supports_past_pivot: bool
     """False if the latest `listen` has met a node of release 0.7.0 or earlier, which ignores that option."""
     delayed_wait: str
-    """The wait that was over at the latest `listen` and that yields to new calls, or ""."""
+    """A wait that was over at the latest `listen`, but cannot end while calls are in flight, or ""."""
     launch_time: datetime | None
     """When the function was first launched."""
     create_time_us: int
     """When the saga was created. A node of release 0.6.0 leaves it 0."""
     retired_patches: Sequence[str]
-    """The part of the history that the function need not ask for."""
+    """The patches whose markers `retire_patch` has stored. A replay need not ask for these, so that line can go."""
     status: str | None
     """The function's status, which travels with the run's requests."""
     status_json: str
@@ -60,7 +60,7 @@ class Coordinator(Protocol):
         ...
 
     def is_same(self, recorded: HistoryStep, asked: StepRequest, /) -> Awaitable[bool]:
-        """Return whether a call repeats a recorded one, although its method or its bytes differ."""
+        """Return whether a call repeats a recorded one, although a rename or an edit of its class has changed it."""
         ...
 
     async def execute(self, asked: StepRequest, wait_s: float, /) -> HistoryStep | None:

@@ -1,4 +1,7 @@
-"""Converts exceptions to the endings of runs. As for a handler, an exception's message is left out by default."""
+"""Converts exceptions to the endings of runs.
+
+An exception's message may hold secrets, so by default it is not sent to the coordinator, just as for a step's handler.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from amends.v1.saga_pb2 import Failure
 from amends.v1.saga_service_pb2 import EndRunRequest
 
 _WITHOUT_PAYLOADS = (CoordinatorError, DefinitionError, UnreadableAnswerError, WrongMessageError)
-"""Their messages name steps, fields and types."""
+"""The errors whose messages are safe to send, because they name only steps, fields and types."""
 
 _MAX_CAUSES = 10  # A chain can have a cycle.
 
@@ -97,7 +100,11 @@ def refused(error: Exception) -> RunFailedError:
 
 
 def too_late(rejection: Failure, cause: BaseException) -> RunFailedError:
-    """Describe a rejection past the point of no return. The coordinator may park its step instead of the launch."""
+    """Describe a rejection past the point of no return, where the saga cannot roll back.
+
+    If a step's failure caused it, the error names that step. The coordinator can then park the step for an operator,
+    instead of launching more runs that would fail in the same way.
+    """
     message = f"the function cannot roll back past its point of no return: {rejection.reason}"
     if rejection.step:
         message += f". Catch StepFailed around step {rejection.step!r}"
@@ -109,7 +116,10 @@ def too_late(rejection: Failure, cause: BaseException) -> RunFailedError:
 
 
 def rejection_in(error: BaseException) -> Failure | None:
-    """Return the cause of a rollback. A group counts only if it holds nothing but rejections."""
+    """Return the failure with which an exception rolls the saga back, or None if the exception is a bug.
+
+    An exception group rolls the saga back only if it holds nothing but `Rejected` and `StepFailed`.
+    """
     leaves = list(leaves_of(error))
     rejections = [leaf for leaf in leaves if isinstance(leaf, Rejected | StepFailed)]
     if len(rejections) < len(leaves):

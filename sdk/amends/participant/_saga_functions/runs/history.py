@@ -21,7 +21,8 @@ class History:
         seen_count: How many outcomes it has seen.
         time: The seconds and nanoseconds of the latest of them, or None once a node of release 0.6.0 has sent none.
         is_past_point_of_no_return: Whether the saga has passed that point for good, even if a replay is not there yet.
-        has_seen_point_of_no_return: Whether the function is there. At each line, this is the same in every run.
+        has_seen_point_of_no_return: Whether this run has delivered the outcome that passed that point. Unlike the
+            previous attribute, it has the same value in every run at a given line of the function.
     """
 
     def __init__(self, steps: Sequence[HistoryStep]) -> None:

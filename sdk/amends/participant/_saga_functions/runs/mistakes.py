@@ -47,7 +47,8 @@ class Mistakes:
     Attributes:
         found: The steps or signals that have each kind of mistake, with a detail for its text.
         unanswered: A weak reference to each question that has no answer yet, by its name and number.
-        events: The signal's name, a weak reference and the uses of each event whose truth could mislead.
+        events: The signal's name, a weak reference and the uses of each event that an `if` could misread. An event is
+            true even if its value is false.
         false_step: A step that has returned False, and whose `compensation=` cannot see that.
         report_now: Warns of them without waiting for the end of the run. The worker sets it.
     """
@@ -89,7 +90,7 @@ class Mistakes:
         return warning_at(names[0], names) if names else None
 
     def add_urgent(self, kind: WarningKind, name: str) -> None:
-        """Warn at once. A loop of short sleeps stays in one run until it reaches the step limit."""
+        """Warn now, and not when the run ends. A loop of short sleeps may stay in one run up to the step limit."""
         self.add(kind, name)
         if self.report_now is not None:
             self.report_now()
@@ -117,16 +118,17 @@ class Mistakes:
         self._early_waits = {step.name for step in waits if step.is_receive or not step.wait.past_pivot}
 
     def note_wait(self, wait: HistoryStep) -> None:
-        """Remember an early wait that has timed out, if no other wait ends before the pivot's task is stopped.
+        """Remember whether the latest wait to end was open at the pivot, and has timed out.
 
-        The timeout alone proves nothing, because it may be a pause or a reminder. A signal may end a subscription.
+        `_check_early_timeout` warns if the function then stops the task that ran the pivot. The timeout alone is no
+        mistake, because it may be a pause or a reminder. Nor is a stop after a signal, which may end a subscription.
         """
         if self._pivot_branch and not self._pivot_branch.is_cancelled:
             has_timed_out = wait.HasField("rejection") or not signal_of(wait.name)
             self._early_timeout = wait.name if has_timed_out and wait.name in self._early_waits else ""
 
     def note_step_failure(self) -> None:
-        """Remember the calls that the function holds. The step's exception may keep it from using them."""
+        """Remember the unused `Call` objects. The step's exception may skip their use, which deserves no warning."""
         unused = self._branches.unused_calls
         self._interrupted_calls.update(id(reference) for reference, _ in unused if reference() is not None)
 

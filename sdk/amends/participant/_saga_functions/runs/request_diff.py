@@ -52,7 +52,7 @@ def _differing_paths(old: Any, new: Any, path: str) -> Iterator[str]:
 
 
 def _paths_in_field(old: Any, new: Any, field: FieldDescriptor, path: str) -> Iterator[str]:
-    if _outline(old, field) != _outline(new, field):
+    if _shape(old, field) != _shape(new, field):
         yield path
         return
 
@@ -64,7 +64,7 @@ def _paths_in_field(old: Any, new: Any, field: FieldDescriptor, path: str) -> It
             yield path
 
 
-def _outline(message: Any, field: FieldDescriptor) -> object:
+def _shape(message: Any, field: FieldDescriptor) -> object:
     """Return a map's keys or else the number of values. None is not the same as an empty collection."""
     count = len(values_of(message, field))
     if count:

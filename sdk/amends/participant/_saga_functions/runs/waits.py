@@ -68,7 +68,8 @@ class Waits:
         outcome = await self._coordinator.listen(suspension, wait_s)
         if outcome is None:
             return
-        # A task came back from a thread and gave this wait up, just as it took a signal. A replay sees it in time.
+        # A task has come back from a thread and cancelled this wait, just as the coordinator gave it a signal. This run
+        # can no longer deliver that signal. The next run finds it in the history, and delivers it in time.
         if not any(step.name == outcome.name and not step.outcome.done() for step in self.asked):
             raise HandOverError
         self._on_outcome(outcome)
