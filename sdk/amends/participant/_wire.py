@@ -38,7 +38,8 @@ MAX_RETRY_DELAY = timedelta(days=365)  # timedelta.max does not fit a protobuf D
 
 SEE_LOG = "; see the participant's log"
 CHECKED_SUFFIX = ".checked"
-"""Ends an instance id. It replaces `headers.ROW_CHECKED`, which a server without a step interceptor never sends."""
+"""The end of this SDK's instance ids. The coordinator treats every OK from such an instance as if it had the trailer
+`headers.ROW_CHECKED`, which a server without a step interceptor never sends."""
 
 _PERCENT_ENCODED_SIZES = bytes(1 if 0x20 <= byte <= 0x7E and byte != ord("%") else 3 for byte in range(256))
 
@@ -138,7 +139,7 @@ def masked(source: str, error: BaseException, *, participant: str = "", origin: 
         if error.has_conflict:
             trailers = (*trailers, (headers.CONFLICT, "1"))
 
-        # An interceptor of a sync server can erase the trailers of an error.
+        # An interceptor of a sync server can erase the trailers of an error, so the message repeats them.
         repeated = "".join(headers.IN_MESSAGE.format(*pair) for pair in trailers)
         message = f"{error}; raised{origin}" if origin else str(error)
         text = _cut_message(message, TEXT_LIMIT_BYTES - len(repeated)) + repeated

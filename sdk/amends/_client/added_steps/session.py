@@ -31,7 +31,8 @@ T = TypeVar("T")
 HEARTBEATS_PER_TIMEOUT = 4
 MIN_HEARTBEAT_DEADLINE_S = 1.0
 MIN_BUSY_LIMIT_S = 60.0
-"""A saga stays busy until its dead node's lease expires, however short its idle timeout is."""
+"""The shortest time for which `SAGA_BUSY` is retried. If the saga's node has died, that error lasts until the node's
+lease expires, however short the saga's idle timeout is."""
 
 
 class Session:
@@ -81,7 +82,7 @@ class Session:
 
     async def read(self) -> Saga:
         """Fetch the saga with its step results. `GetSaga` would mask their sensitive fields."""
-        self._open_request.resume = False  # a repeated request without it changes nothing
+        self._open_request.resume = False  # without `resume`, a repeated `OpenSaga` only reads the saga
         return (await self.send(self.rpcs.OpenSaga, self._open_request, "reading")).saga
 
     async def keep_alive(self) -> Saga:
@@ -193,7 +194,9 @@ class Session:
         request = KeepSagaAliveRequest(saga_id=self.saga_id, driver=self._driver)
         # A short deadline leaves time to reach another node if this one is frozen.
         timeout_s = min(max(interval_s, MIN_HEARTBEAT_DEADLINE_S), transport.timeouts.call_s)
-        urgent = interval_s < transport.timeouts.call_s  # a frozen node keeps the send window shut for that long
+        # A frozen node blocks the client's send window for a whole call timeout. A heartbeat that is due sooner skips
+        # the window, or the saga could reach its idle timeout and roll back.
+        urgent = interval_s < transport.timeouts.call_s
 
         delay_s = 0.0
         while True:

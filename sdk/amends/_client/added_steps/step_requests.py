@@ -138,7 +138,10 @@ class Prepared(Generic[Built]):
 
 
 class Fragment(Saga[Empty, None]):
-    """A builder for the steps of one request. Fragments of one saga accept each other's references."""
+    """A temporary `Saga` that builds the steps of one request.
+
+    The fragments of one saga share a `Scope`, so a reference that one of them has made is valid in the others.
+    """
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope.saga, input=Empty)
@@ -181,7 +184,7 @@ class StepRequests:
     """Builds the requests of one saga, without the saga id and the driver number."""
 
     reuses_steps = True
-    """Whether `execute` may skip `build` for a step that differs from an earlier one only in name and requests."""
+    """Whether `execute` may copy a cached step, instead of building one that differs only in its name and arguments."""
 
     def __init__(self, name: str) -> None:
         self.scope = Scope(name, runs_once=True)
@@ -207,7 +210,8 @@ class StepRequests:
         step = reused or self.step(name, action, compensation, lookup, options, kind)
         built = ExecuteStepRequest(step=name, method=action.full_name, request=packed)
         built.options.CopyFrom(step.message)
-        # `compensation=False` declares an effect, and the steps of a read-only child may have that option.
+        # `only_reads` promises that the call has no effect at all, so a rollback need not wait for it. A step with
+        # `compensation=False` does have an effect, and a read-only child saga may contain such a step.
         if options.get("read_only") and compensation is not False and not action.child:
             built.only_reads = True
         if reused:

@@ -108,8 +108,8 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
     """Yield the handler of each method by its path, under the service's name and its aliases."""
     steps = [_bound(step, instance) for step in service.steps]
     declared = declared_barrier(service, instance)
-    has_promise = service.ignore_database_writes or (declared is not None and declared.has_database)
-    ignores_writes = has_promise or not any(is_user_step(step.function) for step in service.steps)
+    has_declaration = service.ignore_database_writes or (declared is not None and declared.has_database)
+    ignores_writes = has_declaration or not any(is_user_step(step.function) for step in service.steps)
     # `amends.http` sees database writes through listeners, which are unsafe to add once other threads query.
     if not ignores_writes and "amends.http" in sys.modules:
         database_writes.watch_sqlalchemy()
@@ -141,7 +141,10 @@ def _handlers(service: Service, instance: object) -> Iterator[tuple[str, grpc.Rp
 
 
 def _build_any(service: Service, payload: any_pb2.Any, _context: HandlerContext) -> Message:
-    """Run the constructor of a payload's class. One that `Service.builds` has declared may have moved since."""
+    """Run the constructor of a payload's class, so that a payload from JSON gets its defaults and validators.
+
+    If no class has the payload's type name, the class may have moved. The one that `Service.builds` declared is used.
+    """
     name = payload.TypeName()
     declared = next((built_class(step.function) for step in service.steps if step.name == builder_rpc(name)), None)
     if codec := codec_named(name) or codec_of(declared):
@@ -247,9 +250,10 @@ class _Invocation(NamedTuple):
 class _Calls:
     """Converts the requests and results of one step's functions.
 
-    A request that was built from bindings or JSON is validated here. The result goes back to the coordinator with the
-    response, so that later steps and the compensation get the value that the action saw. The latest results are also
-    kept in memory, for the calls that follow a lost response.
+    A request that the coordinator built from bindings or JSON has not been through its class's validators, so they run
+    here. They may change it, as by generating an id. The changed request, called `accepted`, goes back to the
+    coordinator with the response, so that later steps and the compensation get the id that the action saw. The latest
+    accepted requests also stay in memory, for the retry, lookup or compensation that follows a lost response.
     """
 
     def __init__(self, step: FunctionStep[Any, Any], needs_row: Callable[[], bool]) -> None:
@@ -337,6 +341,7 @@ class _Calls:
         return request, accepted
 
     def _require_same(self, first: object, second: object) -> None:
+        """Reject a request that decodes differently each time, because the value that its action saw is lost."""
         if not self._codec:
             return
         for name in self._codec.fields:
@@ -351,7 +356,10 @@ class _Calls:
 def _adapt(
     function: Callable[..., Any], prepare: Callable[[Message], _Invocation], *, returns_rows: bool = False
 ) -> Behaviour:
-    """With `returns_rows`, the barrier's session is flushed before the result is encoded, so a new row has its id."""
+    """Turn a step's function into a gRPC handler.
+
+    With `returns_rows`, the barrier's session is flushed before the result is encoded, so that a new row has its id.
+    """
 
     async def run_async(message: Message, context: HandlerContext) -> Message | None:
         arguments, respond = prepare(marked(message, current_step_or_none()))
@@ -391,7 +399,7 @@ def _finish(
     unused: WeakCalls,
     context: HandlerContext,
 ) -> Message | None:
-    """Encode a result. A mistake is an unknown outcome whose message says what to correct."""
+    """Encode a result. An invalid one ends the call as `INTERNAL`, an unknown outcome, because the function has run."""
     if result is False:
         mistakes.check_false_result(function)
 
@@ -445,7 +453,11 @@ def _is_plain_value(result: object) -> bool:
 
 
 def _check_found(result: object, converted: object) -> None:
-    """Refuse a lookup's yes or no. Encoding would turn False into the id 0, or `sum([])` into a paid `Decimal`."""
+    """Refuse a lookup that answers yes or no, instead of returning the action's result or None.
+
+    Any result but None means that the action has happened. Encoding would turn False into the id 0, or `sum([])` into
+    `Decimal(0)`, and the saga would go on as if a payment had been found.
+    """
     is_yes_or_no = result is True or not result
     if result is False or (is_yes_or_no and type(result) is not type(converted)):
         raise WrongMessageError(

@@ -30,7 +30,7 @@ from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThrea
 from amends.participant._dispatch.handler_contexts import ContextInThread
 from amends.participant._dispatch.servers.error_masking import failing_handler, mask_errors
 from amends.participant._dispatch.servers.local_calls import CallDetails
-from amends.participant._dispatch.step_calls import StepCalls, doubt_of_status, log
+from amends.participant._dispatch.step_calls import StepCalls, error_replacing_status, log
 from amends.participant._open_barriers import Verdict
 from amends.participant.context import by_key, current_step
 from amends.participant.errors import NotInStep
@@ -214,7 +214,7 @@ class _BoundedContext:
         context = self._context
         trailing_metadata = trailing_metadata or context.trailing_metadata() or ()
         with suppress(NotInStep):
-            if (doubt := doubt_of_status(current_step(), code, trailing_metadata)) is not None:
+            if (doubt := error_replacing_status(current_step(), code, trailing_metadata)) is not None:
                 raise doubt
 
         text, trailers = wire.fit(details or context.details(), trailing_metadata)
