@@ -11,7 +11,7 @@ STOPPED = "AMENDS_STOPPED"
 """The reason of an attempt whose handler has stopped on request. The coordinator's core repeats it."""
 
 NO_SUCH_ATTEMPT = "no such attempt of a step with a heartbeat is running"
-"""Tells the participant's own answer to a question from a proxy's."""
+"""Tells the participant's own answer to `WatchAttempt` from a proxy's."""
 
 KEEP_S = 3.0
 """A slot is kept for a rollback for this long. The coordinator may pause for a second before a compensation."""
