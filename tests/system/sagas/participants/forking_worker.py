@@ -51,8 +51,14 @@ def signal_child(job: Job) -> Report:
     if job.waits_for_child:
         started.wait(CHILD_BOUND_S)
 
-    os.kill(child.pid, signal.Signals[job.signal_name])
-    child.join(CHILD_BOUND_S)
+    # In a child that a thread has forked, Python 3.14 runs a handler only if its signal interrupts a blocking call.
+    # SIGINT has such a handler, and may arrive before the child blocks. SIGTERM has none, and must work the first time.
+    signal_count = CHILD_BOUND_S if job.signal_name == "SIGINT" else 1
+    for _ in range(signal_count):
+        if child.is_alive():
+            os.kill(child.pid, signal.Signals[job.signal_name])
+            child.join(CHILD_BOUND_S / signal_count)
+
     exit_code = child.exitcode or 0
     child.kill()
     return Report(exit_code)
