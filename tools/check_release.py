@@ -1,6 +1,6 @@
-"""Refuses to release a wheel whose version differs from the tag, or that lacks the repository's URL.
+"""Refuses to release a wheel whose version differs from the tag, or whose page on PyPI would be wrong.
 
-PyPI never accepts a version twice, so neither mistake could be repaired after the upload.
+PyPI never accepts a version twice, so no such mistake could be repaired after the upload.
 """
 
 import argparse
@@ -21,6 +21,8 @@ def problems(wheel: Path, tag: str) -> list[str]:
         found.append(f"the tag is {tag}, but __version__ in sdk/amends/__init__.py is {metadata['Version']}")
     if not any(url.startswith("Repository, https://") for url in metadata.get_all("Project-URL") or ()):
         found.append("the README's links would break on PyPI: set Repository in pyproject.toml to an https URL")
+    if "not on PyPI" in "".join(metadata.get_all("Description") or ()):
+        found.append("the README says that amends is not on PyPI: rewrite its install instructions")
     return found
 
 

@@ -80,6 +80,14 @@ def test_release_needs_the_repositorys_url(tmp_path, fields):
     assert "set Repository in pyproject.toml" in problem
 
 
+def test_release_needs_install_instructions_for_pypi(tmp_path):
+    wheel = wheel_with(tmp_path, f"Project-URL: Repository, {REPOSITORY}", "", "amends is not on PyPI.")
+
+    (problem,) = problems(wheel, "v1.2.3")
+
+    assert "rewrite its install instructions" in problem
+
+
 @pytest.mark.slow
 def test_problem_fails_the_release_job(tmp_path):
     command = [sys.executable, CHECKOUT / "tools/check_release.py", wheel_with(tmp_path), "v1.2.3"]
@@ -101,8 +109,9 @@ def test_wheel_from_the_sdist_has_absolute_links(tmp_path):
     project = tmp_path / "project"
     for name in ("sdk", "coordinator", "proto", "tools"):
         shutil.copytree(CHECKOUT / name, project / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("README.md", "LICENSE"):
-        shutil.copy(CHECKOUT / name, project)
+    shutil.copy(CHECKOUT / "LICENSE", project)
+    readme = README.read_text("utf-8").replace("not on PyPI", "on PyPI")
+    (project / "README.md").write_text(readme, "utf-8")
     settings = (CHECKOUT / "pyproject.toml").read_text("utf-8")
     with_url = re.sub(r"^(# )?Repository = .*", f'Repository = "{REPOSITORY}"', settings, flags=re.MULTILINE)
     (project / "pyproject.toml").write_text(with_url, "utf-8")
@@ -114,7 +123,7 @@ def test_wheel_from_the_sdist_has_absolute_links(tmp_path):
 
     with zipfile.ZipFile(wheel) as archive:
         metadata = archive.read(f"{name}.dist-info/METADATA").decode()
-    assert metadata.endswith(with_absolute_links(README.read_text("utf-8"), REPOSITORY, tag=tag))
+    assert metadata.endswith(with_absolute_links(readme, REPOSITORY, tag=tag))
     assert problems(wheel, tag) == []
 
 
