@@ -20,19 +20,10 @@ from msgspec.structs import replace
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.index.progress import DEADLINE, RETRY
-from amends_coordinator.core.model.added_steps import (
-    LAUNCH,
-    FunctionPlan,
-    GrowingPlan,
-    StepRole,
-)
+from amends_coordinator.core.model.added_steps import LAUNCH, FunctionPlan, GrowingPlan, StepRole
 from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.states import (
-    ACTION,
-    Direction,
-    IntentState,
-)
+from amends_coordinator.core.model.states import ACTION, Direction, IntentState
 from amends_coordinator.core.transitions import IllegalTransitionError
 
 if TYPE_CHECKING:

@@ -16,18 +16,10 @@ from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_worker
 from amends_coordinator.core.guards import has_outcome
-from amends_coordinator.core.model.added_steps import (
-    CLIENT_PREFIX,
-    LAUNCH,
-    AddStep,
-    KeepAlive,
-    StepRole,
-)
+from amends_coordinator.core.model.added_steps import CLIENT_PREFIX, LAUNCH, AddStep, KeepAlive, StepRole
 from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.states import ACTION, IntentState
-from amends_coordinator.definitions.added_steps import (
-    RequestedSteps,
-)
+from amends_coordinator.definitions.added_steps import RequestedSteps
 from amends_coordinator.definitions.compiled import calls_of
 from amends_coordinator.definitions.validation.counts import MAX_ENTRIES, TOO_MANY_ENTRIES
 from amends_coordinator.definitions.validation.step_order import STEP_NAME
@@ -80,7 +72,7 @@ class AddedStepService:
         elif request.compensate:
             serving = self._runs.compensate(request)
         elif request.tried:
-            serving = self._execute_try_call(request, context)
+            serving = self._execute_tried_step(request, context)
         elif request.on_compensated:
             serving = self._add_on_compensated(request, context)
         else:
@@ -92,14 +84,14 @@ class AddedStepService:
         return await serving
 
     async def _execute_call(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
-        """Serve `saga.call`, and a function's `saga.pivot` and `saga.retriable`. The step's kind tells them apart."""
+        """Serve `saga.call` outside a savepoint, `saga.pivot` and `saga.retriable`. `options.kind` tells which."""
         checked = await self._check_request(request)
         calling = self._add_and_wait(request, StepRole.CALL, checked, context)
         del request
         return await calling
 
-    async def _execute_try_call(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
-        """Serve `saga.try_call`, whose failure the function handles."""
+    async def _execute_tried_step(self, request: pb.ExecuteStepRequest, context: Origin) -> pb.ExecuteStepResponse:
+        """Serve a step whose failure the function handles: `saga.try_call`, any call in a savepoint, or a reply."""
         checked = await self._check_request(request)
         await self._runs.require_new_nodes()
 
@@ -214,7 +206,7 @@ class AddedStepService:
         """
         for field, _ in step.ListFields():
             if field.name not in _STEP_FIELDS:
-                checks.fault(f"{prefix}{field.name}", "is not supported in a client-driven saga")
+                checks.fault(f"{prefix}{field.name}", "is supported only in a declared saga")
 
         for direction, call in calls_of(step):
             if call.HasField("saga") and not by_run:

@@ -18,16 +18,9 @@ from amends.v1 import saga_definition_pb2 as definition_pb
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.policy import require_plans
-from amends_coordinator.core.model.added_steps import (
-    CLIENT_PREFIX,
-    LAUNCH,
-)
+from amends_coordinator.core.model.added_steps import CLIENT_PREFIX, LAUNCH
 from amends_coordinator.core.model.ids import SagaId
-from amends_coordinator.definitions.added_steps import (
-    RequestedSteps,
-    empty_definition,
-    resolve_header,
-)
+from amends_coordinator.definitions.added_steps import RequestedSteps, empty_definition, resolve_header
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.plans import as_stored
 from amends_coordinator.grpc_api.handlers import parse_request
