@@ -14,6 +14,7 @@ from tests.support.release import (
     RELEASE_0_8_0,
     RELEASE_0_9_0,
     RELEASE_0_10_0,
+    RELEASE_0_11_0,
     RELEASE_FIXTURES,
     release_fixtures_since,
     release_tree,
@@ -77,6 +78,11 @@ def release_0_9_0():
 @pytest.fixture(scope="session")
 def release_0_10_0():
     return release_tree(RELEASE_0_10_0)
+
+
+@pytest.fixture(scope="session")
+def release_0_11_0():
+    return release_tree(RELEASE_0_11_0)
 
 
 @pytest.fixture(params=RELEASE_FIXTURES)
