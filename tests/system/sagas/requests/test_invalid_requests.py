@@ -331,7 +331,7 @@ async def test_unusual_valid_input_is_preserved(delay: Duration, tmp_path: Path)
 @pytest.mark.invariant("L2")
 async def test_large_registration_does_not_block_other_requests(tmp_path: Path) -> None:
     files = scenario_files()
-    for number in range(10_000):
+    for number in range(30_000):  # Even a fast machine needs many turns of the loop for these.
         files.file[0].message_type.add(name=f"Type{number}").field.add(name="text", number=1, type=9, label=1)
 
     async with in_process_coordinator(tmp_path) as coordinator:
