@@ -257,8 +257,16 @@ READ_SAGA = """
 import asyncio
 import sys
 
+from amends_coordinator.core.model.plan import CallPlan, Plan, RetryPlan, StepPlan
+from amends_coordinator.core.model.states import StepKind
 from amends_coordinator.ledger.factory import open_ledger
-from tests.support.ledger.sagas import plan_of
+
+
+def plan_of(definition):
+    retry = RetryPlan(initial_delay_us=1, maximum_delay_us=2, total_timeout_us=3, maximum_refusals=4)
+    action = CallPlan(method="shop.v1.ShopService/Do", timeout_us=5, retry=retry)
+    step = StepPlan(name="reserve", kind=StepKind.RETRIABLE, after=(), action=action)
+    return Plan(name=definition.name, version=definition.version, steps=(step,), timeout_us=6)
 
 
 async def main():

@@ -2,11 +2,14 @@
 
 import dataclasses
 import runpy
+import sys
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
+from amends_coordinator.core.model import added_steps
 from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.events import Adopted, Started, Woken
 from amends_coordinator.core.tracing import EXPORTED_STATES
@@ -91,7 +94,11 @@ def test_the_rollback_span_of_a_function_has_the_ledgers_times(scenario):
 
 
 @pytest.mark.slow
-def test_without_the_setting_spans_equal_those_of_release_0_9_0():
+def test_without_the_setting_spans_equal_those_of_release_0_9_0(monkeypatch):
+    # That release's exporter runs on today's core, but imports it by its earlier names.
+    earlier_names = SimpleNamespace(**vars(added_steps), ClientPlan=added_steps.GrowingPlan)
+    monkeypatch.setitem(sys.modules, "amends_coordinator.core.model.client", earlier_names)
+
     module = release_tree(RELEASE_0_9_0) / "coordinator/amends_coordinator/telemetry/tracing.py"
     released = {"exporter": runpy.run_path(str(module))["SagaTraces"]}
     pairs = [play_history(seed, {}, released) for seed in range(12)]
