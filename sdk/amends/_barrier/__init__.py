@@ -1,1 +1,0 @@
-"""Old import paths, for pickles only. The barrier is in `amends._storage.barrier`."""

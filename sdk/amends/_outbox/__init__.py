@@ -1,1 +1,0 @@
-"""Old import paths, for pickles only. The outbox is in `amends._storage.outbox`."""
