@@ -17,7 +17,7 @@ from amends.errors import CredentialsError, EmbeddedError
 class PlainErrors(TyperGroup):
     """A command group that prints a `CommandError` without a traceback."""
 
-    # Some typer releases vendor click, so its context and exception classes have no stable import.
+    # typer vendors click in a private package, so its context class has no public import.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         for argument in args:
             if any("\ud800" <= char <= "\udfff" for char in argument):  # protobuf cannot encode these
@@ -37,13 +37,8 @@ class PlainErrors(TyperGroup):
         except CommandError as error:
             typer.echo(str(error), err=True)
             raise typer.Exit(error.exit_code) from error
-        except Exception as error:
-            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                typer.echo(f"Cannot write the output: {error.strerror}", err=True)
-                raise typer.Exit(1) from error
-
-            # Older typer releases put an unexpected argument into their usage error as it is.
-            message = vars(error).get("message") if hasattr(error, "format_message") else None
-            if isinstance(message, str):
-                vars(error)["message"] = "\n".join(map(escape, message.split("\n")))
-            raise
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            typer.echo(f"Cannot write the output: {error.strerror}", err=True)
+            raise typer.Exit(1) from error

@@ -42,7 +42,7 @@ COMMANDS = {
 }
 
 
-# Some typer releases vendor click, so its command, context and formatter classes have no stable import.
+# typer vendors click in a private package, so its command, context and formatter classes have no public import.
 class LazyCommands(PlainErrors):
     """The root group. It lists `COMMANDS` without importing them."""
 
