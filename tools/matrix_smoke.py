@@ -36,7 +36,7 @@ class Order:
     amount: int
 
 
-service = amends.Service(f"smoke.{NAME}")
+service = amends.Service(f"smoke.{NAME}", barrier=False)
 
 
 @service.step
@@ -50,9 +50,9 @@ async def undo_double(_request: Order, _response: Order | None) -> None:
 
 
 @asynccontextmanager
-async def connected(coordinator: str) -> AsyncGenerator[amends.SagaClient]:
+async def connected(coordinator: str, served: amends.Service = service) -> AsyncGenerator[amends.SagaClient]:
     server = amends.ParticipantServer(FOLDER.name, coordinator=coordinator)
-    server.add(service)
+    server.add(served)
     async with server, amends.SagaClient(coordinator) as client:
         yield client
 
@@ -111,16 +111,18 @@ async def check_barrier(coordinator: str) -> None:
     from amends import barrier
 
     engine = create_async_engine(f"sqlite+aiosqlite:///{FOLDER}/app.db")
+    sessions = async_sessionmaker(engine)
+    store = amends.Service(f"smoke.{NAME}Store", barrier=sessions, guarantee=amends.Guarantee.BARRIER)
 
-    @service.step
+    @store.step
     async def in_transaction(request: Order) -> Order:
-        async with barrier.transaction(async_sessionmaker(engine)) as session:
+        async with barrier.transaction(sessions) as session:
             return Order(await session.scalar(text("SELECT :amount * 2"), {"amount": request.amount}))
 
     try:
         async with engine.begin() as connection:
             await connection.run_sync(barrier.TABLES.create_all)
-        async with connected(coordinator) as client:
+        async with connected(coordinator, store) as client:
             await run_saga(client, in_transaction)
     finally:
         await engine.dispose()
@@ -131,19 +133,20 @@ async def check_django(coordinator: str) -> None:
     from django.conf import settings
     from django.core.management import call_command
 
-    from amends.django import atomic
+    from amends.django import Database, atomic
 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": FOLDER / "app.db"}
     settings.configure(INSTALLED_APPS=["amends.django"], DATABASES={"default": database})
     django.setup()
     await asyncio.to_thread(call_command, "migrate", verbosity=0)
+    store = amends.Service(f"smoke.{NAME}Store", barrier=Database(), guarantee=amends.Guarantee.BARRIER)
 
-    @service.step
+    @store.step
     def in_transaction(request: Order) -> Order:
         with atomic():
             return Order(request.amount * 2)
 
-    async with connected(coordinator) as client:
+    async with connected(coordinator, store) as client:
         await run_saga(client, in_transaction)
 
 

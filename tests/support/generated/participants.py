@@ -432,11 +432,12 @@ LOW_TOTAL_LIMITS = {TOTAL: 1, "rate": 4}
 LIMITED_CALL_S = 0.3
 
 
-def _declarations(database, guard, handlers):
-    """A service whose barrier comes with a deployment cannot name it, because all its versions share one `Service`."""
-    if guard in ("barrier", "provider"):
-        return {"barrier": handlers.sessions if guard == "barrier" else database.sessions}
-    return {"ignore_database_writes": True} | ({"barrier": False} if guard in ("key", "none") else {})
+def _declarations(database, guard, handlers, *, declares):
+    if guard in ("key", "none"):
+        return {"barrier": False, "ignore_database_writes": declares}
+    if database is None:
+        return {"barrier": sessionmaker()}
+    return {"barrier": handlers.sessions if declares and guard == "barrier" else database.sessions}
 
 
 def service_of(database, guard, *, declares=False, has_limits=False):
@@ -445,10 +446,10 @@ def service_of(database, guard, *, declares=False, has_limits=False):
     Without a database, the service can only be used in definitions, and `declares` must be false.
     """
     handlers = Handlers(database, guard)
-    options = SERVICE_OPTIONS.get(guard, {}) | (_declarations(database, guard, handlers) if declares else {})
+    options = SERVICE_OPTIONS.get(guard, {}) | _declarations(database, guard, handlers, declares=declares)
     low_limits = LOW_TOTAL_LIMITS if guard in ("provider", "none") else LOW_LIMITS
     service = Service(f"generated.{guard.title()}", **options | (low_limits if has_limits else {}))
-    # The definitions come from a service without declarations, so this also tests a step that was converted.
+    # The definitions come from a service with plain steps, so this also tests a step that was converted.
     is_transaction = declares and guard == "barrier"
     declare_findable, session = (service.transaction, [Session]) if is_transaction else (service.step, [])
     findable = {"concurrency": 64, TOTAL: 32, "rate": 10_000, "aliases": ["do_found"]} if guard == "barrier" else {}

@@ -373,7 +373,7 @@ class Scenario:
 
     Attributes:
         capacity: Limits the sagas in memory, by size in odd seeds and else by count.
-        declares: Services and effects pass `barrier=` and `ignore_database_writes=`. Otherwise the SDK infers them.
+        declares: Services use `Service.transaction`. Steps and effects declare `ignore_database_writes` and `send`.
         has_limits: Services declare a low `rate=` and `concurrency=`, and other calls are turned away at random.
     """
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.support.docs.no_inference import NoInference
 from tests.support.docs.pages import DOCS
 from tests.support.docs.terminal import Terminal
 from tests.support.docs.warning_check import assert_no_warning, logs_in
@@ -79,11 +78,9 @@ except WaitTimeoutError:
 @pytest.fixture(scope="module")
 def terminal(tmp_path_factory):
     with Terminal(tmp_path_factory.mktemp("guide")) as terminal:
-        inference = NoInference(terminal)
         terminal.copy(DOCS / "guides" / "saga-functions.md")
         terminal.store = terminal.follow(DOCS / "guides" / "client-driven.md")["python store.py &"]
         yield terminal
-    inference.check()
     assert_no_warning(logs_in(terminal.folder), terminal.shown_warnings)
 
 

@@ -14,9 +14,8 @@ pytestmark = pytest.mark.slow
 GUIDES = DOCS / "guides"
 
 
-def test_readme_example_needs_no_other_process(terminal, no_inference):
+def test_readme_example_needs_no_other_process(terminal):
     terminal.follow(README)
-    no_inference.check("example.py")
 
 
 def test_embedded_script_resumes_and_is_repaired_with_the_cli(terminal):

@@ -280,9 +280,8 @@ def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, b
 
 
 @pytest.mark.exhaustive
-def test_shop_is_served_without_inference(terminal, no_inference):
+def test_shop_is_served_as_the_guide_shows(terminal):
     terminal.follow(GUIDES / "function-steps.md")["python serve.py &"].stop()
-    no_inference.check("serve.py")
 
 
 def test_shop_releases_a_declined_order_restocks_and_takes_coupons(terminal):
@@ -313,9 +312,8 @@ def test_duplicate_call_spends_points_once(terminal):
 
 
 @pytest.mark.exhaustive
-def test_burst_stays_within_the_limit(terminal, no_inference):
+def test_burst_stays_within_the_limit(terminal):
     terminal.follow(GUIDES / "load.md")
-    no_inference.check("burst.py")
 
 
 def test_cpu_heavy_step_runs_in_a_spawned_process(terminal):

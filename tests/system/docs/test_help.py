@@ -29,11 +29,10 @@ def public_objects():
                     yield f"{name}.{member}", method
 
 
-def test_example_of_the_package_runs(terminal, no_inference):
+def test_example_of_the_package_runs(terminal):
     example = amends.__doc__.partition("`coordinator` extra.\n")[2].partition("These steps only")[0]
     terminal.write("example.py", textwrap.dedent(example))
     assert terminal.run("python example.py") == "held B2\nreleased B2\nCompensated\n"
-    no_inference.check("example.py")
 
 
 def test_package_lists_a_few_existing_names():

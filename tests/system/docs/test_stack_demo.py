@@ -96,13 +96,12 @@ def test_orders_stay_consistent(fault_case):
 @pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.usefixtures("demo_runners")
-def test_stack_demo_ends_consistent_without_inference(terminal, no_inference):
+def test_stack_demo_ends_consistent(terminal):
     assert terminal.run("python -m tools.demos.django_shop").endswith(DEMO_REPORT)
-    no_inference.check("-m tools.demos.django_shop", "django_shop.wsgi")
 
 
 @pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.exhaustive)])
-def test_shop_passes_its_own_tests(terminal, no_inference, database, request):
+def test_shop_passes_its_own_tests(terminal, database, request):
     if database == "postgres":
         terminal.environment["DJANGO_SHOP_DATABASE_URL"] = request.getfixturevalue("postgres_database")
     assert " 14 passed in " in terminal.run(f"python -m pytest -p no:cacheprovider -p no:langsmith_plugin {SHOP}")

@@ -65,10 +65,9 @@ def follow(terminal, page):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("selection", ["--sample", pytest.param("", marks=pytest.mark.exhaustive, id="whole")])
-def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(selection, terminal, no_inference):
+def test_embedded_saga_survives_crashes_and_the_matrix_finds_the_planted_bug(selection, terminal):
     for name in ("first-saga", "crash-recovery", "database", "fault-matrix", "saga-function"):
         follow(terminal, DOCS / "tutorial" / f"{name}.md")
-    no_inference.check("box_office.py", "patient_sale.py", "-m amends.testing")
     report = terminal.start(f"{MATRIX_COMMAND} {selection}").finish(bound_s=400)
     cases, consistent = re.search(r"cases=(\d+) consistent=(\d+)", report).groups()
     assert int(cases) == int(consistent) > 20
@@ -81,9 +80,8 @@ def test_wrong_credentials_are_not_a_declined_card(terminal):
 
 
 @pytest.mark.timeout(300)
-def test_separate_coordinator_releases_the_declined_ticket_and_exports_traces(terminal, no_inference):
+def test_separate_coordinator_releases_the_declined_ticket_and_exports_traces(terminal):
     """S4, S9: the declined ticket is released, so the second buyer gets the seat."""
     terminal.environment["OTEL_BSP_SCHEDULE_DELAY"] = "100"
     for job in reversed(follow(terminal, TUTORIAL)):
         job.stop()
-    no_inference.check("amends dev", "theatre.py", "buy.py")

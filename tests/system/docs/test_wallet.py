@@ -30,7 +30,7 @@ def serve_wallet(terminal):
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
-def test_readme_runs_without_inference(terminal, no_inference):
+def test_readme_commands_print_what_it_shows(terminal):
     terminal.environment["WALLET_PROVIDER_URL"] = f"http://{terminal.address(7300)}"
     terminal.start(f"{SERVE_PROVIDER} --wallet http://{terminal.address(7101)}").wait_for("listening on")
     wallet = serve_wallet(terminal)
@@ -38,7 +38,6 @@ def test_readme_runs_without_inference(terminal, no_inference):
         assert matches(shown, terminal.run(command))
     wallet.process.send_signal(signal.SIGINT)
     wallet.finish()
-    no_inference.check("wallet.app:app")
 
 
 def test_a_paid_payout_that_rolls_back_is_not_refunded(terminal):

@@ -1,7 +1,7 @@
 """Generated sagas on the real engine, with virtual time and random faults (`make generated`).
 
 Each seed draws up to three sagas in any style and their faults, and `tests.support.generated.scenario` lists the
-choices. Half of the seeds declare `barrier=` and `ignore_database_writes=`, and the others rely on inference. Every
+choices. Half of the seeds use `Service.transaction`, and send HTTP requests with `ignore_database_writes=`. Every
 third seed has services with a low `rate=`, and a low `concurrency=` or `total_concurrency=`. Every fifth has a parent
 with children. Every 25th starts
 a crowd of sagas, usually during an outage, so that it reaches the participant quotas. Two seeds in seven

@@ -101,7 +101,7 @@ current = [Office()]
 
 
 def _service(*, has_lookup):
-    service = Service("points.LookedUp" if has_lookup else "points.Office")
+    service = Service("points.LookedUp" if has_lookup else "points.Office", barrier=False, ignore_database_writes=True)
 
     @service.step
     def sell(order: Order) -> Charge:
@@ -325,7 +325,7 @@ class RetriesUnderNewName(SyncHttp):
         return send(self.api, "POST", "/v1/charges", name="again").json()["id"]
 
 
-later = Service("points.Later")
+later = Service("points.Later", barrier=False, ignore_database_writes=True)
 
 
 @later.step

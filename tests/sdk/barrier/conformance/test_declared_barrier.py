@@ -1,7 +1,4 @@
-"""With `Service(barrier=)`, no refactoring of a compensation changes what it gets after a lost reply (S4).
-
-Without it, the SDK replays the action where the coordinator allows that.
-"""
+"""With `Service(barrier=)`, no refactoring of a compensation changes what it gets after a lost reply (S4)."""
 
 import logging
 from functools import partial
@@ -15,29 +12,21 @@ from sqlalchemy.orm import sessionmaker
 import amends.django
 from amends import Compensated, DefinitionError, InvalidParticipantError, Retry, Saga, Service, barrier, current_step
 from amends.participant import service_handler
-from amends.participant._dispatch.python_steps import stored_responses
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.drivers import other_drivers
 from tests.support.barrier.fixtures import database_url
 from tests.support.barrier.function_steps import STEP, Held, Seat, process
-from tests.support.barrier.participant import Step, database_at, make_tables
+from tests.support.barrier.participant import database_at, make_tables
 
 pytestmark = pytest.mark.conformance
 
-REPLAYABLE = Step(saga_id="s-1", headers=(("amends-may-replay", "1"),))
 UNDONE = []
 
 
 @pytest.fixture(autouse=True)
 def nothing_undone():
     UNDONE.clear()
-
-
-@pytest.fixture
-def uninspected(monkeypatch):
-    for name in ("may_use", "may_use_through", "may_skip_on_none", "reads_last_argument"):
-        monkeypatch.setattr(stored_responses, name, None)
 
 
 @pytest.fixture
@@ -113,18 +102,18 @@ async def with_restarts(service, *directions, step=STEP):
 
 
 @pytest.mark.parametrize("undo", [skips_through_a_helper, undoes_by_key])
-async def test_compensation_gets_the_stored_response_after_a_restart(case, undo, uninspected):
+async def test_compensation_gets_the_stored_response_after_a_restart(case, undo):
     assert await with_restarts(seats(case, undo, barrier=case.declared), "action", "compensation") == "OK"
     assert [Held(7)] == UNDONE
 
 
-async def test_none_means_that_the_action_will_never_run(case, uninspected):
+async def test_none_means_that_the_action_will_never_run(case):
     service = seats(case, undoes_by_key, barrier=case.declared)
     assert "will never run" in await with_restarts(service, "compensation", "action")
     assert UNDONE == ["s-1/do/action"]
 
 
-async def test_compensation_is_called_once_and_its_block_runs_once(sessions, uninspected):
+async def test_compensation_is_called_once_and_its_block_runs_once(sessions):
     service = Service("declared.Once", barrier=sessions)
     started = []
 
@@ -180,7 +169,7 @@ async def test_barrier_opens_only_in_the_declared_database(sessions, sqlite_url,
     assert ("correct the declaration" in caplog.text) == is_wrong
 
 
-async def test_service_without_a_barrier_is_not_inspected(uninspected):
+async def test_service_without_a_barrier_compensates_without_the_response():
     service = Service("declared.Plain", barrier=False)
 
     @service.step
@@ -188,7 +177,7 @@ async def test_service_without_a_barrier_is_not_inspected(uninspected):
         return Held(7)
 
     hold.compensate(undoes_by_key)
-    assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
+    assert await with_restarts(service, "action", "compensation") == "OK"
     assert UNDONE == ["s-1/do/action"]
 
 
@@ -204,95 +193,11 @@ def test_sync_compensation_cannot_read_an_async_sessionmaker():
         service_handler(service)
 
 
-def undeclared(sessions, undo):
-    """Return a service, and a list that gains an item each time the action's block runs."""
-    service = Service("undeclared.Seats")
-    held = []
-
-    @service.step
-    def hold(request: Seat) -> Held:
-        with barrier.transaction(sessions):
-            held.append(request)
-            return Held(7)
-
-    hold.compensate(undo)
-    return service, held
-
-
-@pytest.mark.parametrize("undo", [skips_through_a_helper, undoes_by_key])
-async def test_replay_finds_an_undeclared_barrier(sessions, undo):
-    service, held = undeclared(sessions, undo)
-    assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
-    assert held == [Seat("a")]
-    assert [Held(7)] == UNDONE
-
-
-async def test_replay_never_runs_the_block(sessions):
-    service, held = undeclared(sessions, skips_through_a_helper)
-    assert "will never run" in await with_restarts(service, "compensation", "action", step=REPLAYABLE)
-    assert held == []
-    assert UNDONE == []
-
-
-async def test_early_return_of_a_replay_does_not_replace_the_stored_response(sessions):
-    service = Service("undeclared.Early")
-    held = []
-
-    @service.step
-    def hold(request: Seat) -> Held:
-        if held:
-            return Held(0, "already held")
-        with barrier.transaction(sessions):
-            held.append(request)
-            return Held(7)
-
-    @hold.compensate
-    def release(request: Seat, held: Held | None) -> None:
-        with barrier.transaction(sessions):
-            UNDONE.append(held)
-
-    assert await with_restarts(service, "action", "compensation", step=REPLAYABLE) == "OK"
-    assert [Held(7)] == UNDONE
-
-
-async def test_action_without_a_barrier_is_not_replayed():
-    service = Service("undeclared.Plain")
-    held = []
-
-    @service.step
-    def hold(request: Seat) -> Held:
-        held.append(request)
-        return Held(7)
-
-    hold.compensate(undoes_by_key)
-    assert await with_restarts(service, "compensation", step=REPLAYABLE) == "OK"
-    assert held == []
-    assert UNDONE == ["s-1/do/action"]
-
-
-@pytest.mark.provokes("compensation-got-none")
-async def test_without_a_replay_the_log_names_the_declaration(sessions, caplog):
-    service, _ = undeclared(sessions, skips_through_a_helper)
-    assert await with_restarts(service, "action", "compensation") == "OK"
-    assert 'declare Service("undeclared.Seats", barrier=sessions)' in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("is_declared", "at_most_once", "expected"),
-    [(True, True, [Held(7)]), (True, False, [Held(7)]), (False, False, [Held(7)]), (False, True, [])],
-)
-def test_saga_releases_the_seat_after_a_lost_reply(sessions, monkeypatch, is_declared, at_most_once, expected):
-    """The action commits and then fails. The coordinator never allows a replay of an `at_most_once` step."""
-    service = Service("declared.Sagas", barrier=sessions if is_declared else None)
+@pytest.mark.parametrize("at_most_once", [True, False])
+def test_saga_releases_the_seat_after_a_lost_reply(sessions, at_most_once):
+    """The action commits and then fails."""
+    service = Service("declared.Sagas", barrier=sessions)
     calls = []
-    compensate = stored_responses.StoredResponses._compensate
-
-    def after_a_restart(self, *arguments):
-        self._readers = {}
-        self._latest = None
-        return compensate(self, *arguments)
-
-    monkeypatch.setattr(stored_responses.StoredResponses, "_compensate", after_a_restart)
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -311,5 +216,5 @@ def test_saga_releases_the_seat_after_a_lost_reply(sessions, monkeypatch, is_dec
             assert isinstance(await rehearsal.run(saga, Seat("a")), Compensated)
 
     run(main)
-    assert expected == UNDONE
-    assert len(calls) == (1 if is_declared or at_most_once else 2)
+    assert [Held(7)] == UNDONE
+    assert len(calls) == 1

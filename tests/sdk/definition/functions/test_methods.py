@@ -158,7 +158,7 @@ def test_server_needs_an_instance(given, advice):
 
 
 def test_one_instance_has_all_the_methods_of_a_service():
-    service = Service("methods.Split")
+    service = Service("methods.Split", barrier=False)
 
     class First:
         @service.step

@@ -31,7 +31,7 @@ class Job:
 
 def new_service(timeout_s=30, **options):
     """The long timeout keeps a loaded machine from causing retries."""
-    return Service(f"busy.Desk{next(NUMBERS)}", timeout=timedelta(seconds=timeout_s), **options)
+    return Service(f"busy.Desk{next(NUMBERS)}", barrier=False, timeout=timedelta(seconds=timeout_s), **options)
 
 
 def saga_of(*steps, pivot):

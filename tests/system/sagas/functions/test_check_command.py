@@ -34,7 +34,7 @@ class Bill:
 class Receipt:
     cents: int
 
-shop = Service("checked.Shop", guarantee=Guarantee.KEY, timeout=timedelta(minutes=5))
+shop = Service("checked.Shop", barrier=False, guarantee=Guarantee.KEY, timeout=timedelta(minutes=5))
 OPTIONS = {"timeout": timedelta(days=1), "signals": {"go": Bill}}
 
 @shop.step

@@ -17,7 +17,7 @@ class Cards:
     def __init__(self, sessions: sessionmaker, gateway: Gateway) -> None:
         self.sessions = sessions
         self.gateway = gateway
-        self.service = Service("office.Cards", guarantee=Guarantee.BARRIER)
+        self.service = Service("office.Cards", barrier=sessions, guarantee=Guarantee.BARRIER)
         self.step = self.service.step(self.pay)
         self.step.compensate(self.refund)
 
@@ -47,7 +47,7 @@ class ChargesInsideATransaction(Cards):
 class Till(World):
     order = ORDER
     saga = Saga("sale", input=Order, timeout=TIMEOUT)
-    saga.step("pay", Cards(None, None).step(saga.input), compensation_retry=UNDO_RETRY)
+    saga.step("pay", Cards(sessionmaker(), None).step(saga.input), compensation_retry=UNDO_RETRY)
 
     async def set_up(self) -> None:
         self.sessions = sessionmaker(new_engine(self))

@@ -35,7 +35,7 @@ class Concert(models.Model):
 class Concerts:
     def __init__(self, prices: PriceList) -> None:
         self.prices = prices
-        self.service = Service("office.Concerts", guarantee=Guarantee.BARRIER)
+        self.service = Service("office.Concerts", barrier=amends.django.Database(), guarantee=Guarantee.BARRIER)
         self.step = self.service.step(self.reserve)
         self.step.compensate(self.release)
 

@@ -38,7 +38,7 @@ class Tray:
 class Printer:
     def __init__(self, tray: Tray) -> None:
         self.tray = tray
-        self.service = Service("office.Printer", guarantee=Guarantee.KEY)
+        self.service = Service("office.Printer", barrier=False, guarantee=Guarantee.KEY)
         self.step = self.service.step(self.print_tickets, heartbeat=timedelta(seconds=5))
         self.step.compensate(self.shred)
         self.step.lookup(self.find_tickets)

@@ -31,7 +31,7 @@ class Show(Base):
 class Shows:
     def __init__(self, sessions: sessionmaker) -> None:
         self.sessions = sessions
-        self.service = Service("office.Shows", guarantee=Guarantee.BARRIER)
+        self.service = Service("office.Shows", barrier=sessions, guarantee=Guarantee.BARRIER)
         self.step = self.service.step(self.reserve)
         self.step.compensate(self.release)
 
@@ -71,7 +71,7 @@ class OnlyLogsAFailedUpdate(Shows):
 class Theatre(World):
     order = ORDER
     saga = Saga("sale", input=Order, timeout=TIMEOUT)
-    saga.step("reserve", Shows(None).step(saga.input), compensation_retry=UNDO_RETRY)
+    saga.step("reserve", Shows(sessionmaker()).step(saga.input), compensation_retry=UNDO_RETRY)
 
     async def set_up(self) -> None:
         self.engine = new_engine(self, Base.metadata)

@@ -7,7 +7,7 @@ import models
 from amends import Guarantee, Rejected, Service
 from tests.verification.redeploy.journal import received, returned
 
-OPTIONS = {"guarantee": Guarantee.KEY, "timeout": timedelta(minutes=5)}
+OPTIONS = {"barrier": False, "guarantee": Guarantee.KEY, "timeout": timedelta(minutes=5)}
 stock = Service("shop.Stock", **OPTIONS)
 billing = Service("shop.Billing", **OPTIONS)
 SERVICES = [stock, billing]
