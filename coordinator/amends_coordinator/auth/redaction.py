@@ -12,7 +12,6 @@ from weakref import WeakKeyDictionary
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
@@ -74,7 +73,7 @@ def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the cl
             items: Any
             if is_map(field):
                 items = value.values()
-            elif is_repeated(field):
+            elif field.is_repeated:
                 items = value
             else:
                 items = [value]
@@ -86,7 +85,7 @@ def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the cl
 def _mask(message: Any, field: FieldDescriptor) -> None:
     if field.is_extension:
         message.ClearExtension(field)
-    elif field.type == FieldDescriptor.TYPE_STRING and not is_repeated(field):
+    elif field.type == FieldDescriptor.TYPE_STRING and not field.is_repeated:
         setattr(message, field.name, MASK)
     else:
         message.ClearField(field.name)

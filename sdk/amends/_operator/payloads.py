@@ -35,7 +35,7 @@ from amends._operator.python_text import field_texts, is_python, one_line, pytho
 from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.inputs import clean, expand_home
 from amends._shared.payloads.marks import attach, table_in_any
-from amends._shared.payloads.rules import BOX, BOX_KEY, is_repeated, payload_form
+from amends._shared.payloads.rules import BOX, BOX_KEY, payload_form
 from amends._shared.saga_functions import signal_of
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import AuditEntry, ListAuditEntriesRequest
@@ -387,7 +387,7 @@ def _nested_json(message: Json, pools: Sequence[DescriptorPool]) -> Json:
         kind = field.message_type
         if kind is None:
             continue
-        if not is_repeated(field):
+        if not field.is_repeated:
             nested[field.json_name] = _nested_json(value, pools)
         elif not kind.GetOptions().map_entry:
             nested[field.json_name] = [_nested_json(item, pools) for item in value]

@@ -18,7 +18,6 @@ from amends._shared.payloads.rules import (
     Absence,
     absence,
     field_rule,
-    is_repeated,
     payload_form,
     value_field,
 )
@@ -92,7 +91,7 @@ def field_texts(message: Any) -> dict[str, str]:
 
 
 def _field_text(value: Any, field: FieldDescriptor, rule: PayloadField) -> str:
-    if not is_repeated(field):
+    if not field.is_repeated:
         return _value_text(value, rule.value)
     if value_field(field) is field:
         return _enclosed("[", [_value_text(item, rule.value) for item in value], "]")

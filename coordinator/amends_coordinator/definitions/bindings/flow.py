@@ -13,7 +13,7 @@ from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.definitions.waits import answer_fields
 from amends._shared.payloads.marks import split_accepted_request
 from amends._shared.payloads.reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
-from amends._shared.payloads.rules import accepted_values, class_rules, field_name, field_rule, is_repeated
+from amends._shared.payloads.rules import accepted_values, class_rules, field_name, field_rule
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.index.view import SagaView
@@ -255,7 +255,7 @@ def _getter(path: Sequence[FieldDescriptor], *, needs_validation: bool = False) 
     python_path = [field for field in path if is_python_field(field)]
     protobuf_path = path[len(python_path) :]
     get_rest = attrgetter(".".join(field.name for field in protobuf_path)) if protobuf_path else None
-    keeps_none = field_rule(path[0]) is not None and not is_repeated(path[-1])
+    keeps_none = field_rule(path[0]) is not None and not path[-1].is_repeated
 
     def read(message: Message) -> Value:
         try:

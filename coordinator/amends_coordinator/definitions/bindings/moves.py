@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from google.protobuf.message import Message
 
 from amends._shared.payloads.reading import is_python_field, read_path
-from amends._shared.payloads.rules import is_repeated
-from amends_coordinator.definitions.protobuf.fields import is_map, is_required
+from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -38,7 +37,7 @@ def move(source: Sequence[FieldDescriptor], target: Sequence[FieldDescriptor]) -
     write = writer(target)
     default = _declared_default(source, target)
     read_target = attrgetter(".".join(field.name for field in target))
-    required = is_required(target[-1])
+    required = target[-1].is_required
 
     def copy(origin: Message, built: Message) -> None:
         value = read(origin)
@@ -119,7 +118,7 @@ def clearer(path: Sequence[FieldDescriptor]) -> Callable[[Message], None]:
 
 
 def _is_plain(field: FieldDescriptor) -> bool:
-    return not (field.has_presence or is_repeated(field) or field.message_type)
+    return not (field.has_presence or field.is_repeated or field.message_type)
 
 
 def _plain_move(source: str, target: str) -> Move:
@@ -131,7 +130,7 @@ def _putter(field: FieldDescriptor) -> Write:
     name = field.name
     if is_map(field):
         return _map_putter(field)
-    if is_repeated(field):
+    if field.is_repeated:
         return _list_putter(name)
     if field.message_type is not None:
         return lambda built, value: getattr(built, name).CopyFrom(value)

@@ -17,7 +17,7 @@ from amends._shared.payloads.marks import (
     set_marks,
 )
 from amends._shared.payloads.reading import UnreadableFieldError, has_value, read_path
-from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, is_repeated, payload_form, value_field
+from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, payload_form, value_field
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
@@ -145,7 +145,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
         rule = field_rule(field) or PayloadField()
         if rule.nullable:
             add_marks(holder, PayloadMarks(null_fields=[field.number]))
-        elif is_repeated(field):
+        elif field.is_repeated:
             add_marks(holder, PayloadMarks(empty_fields=[field.number]))
         elif rule.default_kind == PayloadField.DEFAULT_VALUE and payload_form(field.message_type) != UNION:
             holder.MergeFromString(rule.default_value)
@@ -155,7 +155,7 @@ def mark_default(target: Target, built: Message) -> None:
     """Record that a field kept its default because its step did not run. Pydantic does not validate a default."""
     last = target.segments[-1]
     rule = field_rule(last.field) or PayloadField()
-    if rule.default_kind == PayloadField.DEFAULT_VALUE and not (rule.nullable or is_repeated(last.field)):
+    if rule.default_kind == PayloadField.DEFAULT_VALUE and not (rule.nullable or last.field.is_repeated):
         add_marks(target.holder(built), PayloadMarks(default_fields=[last.field.number]))
 
 

@@ -15,7 +15,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from amends._shared.payloads.marks import detach
-from amends._shared.payloads.rules import class_rules, is_repeated, value_field
+from amends._shared.payloads.rules import class_rules, value_field
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -70,7 +70,7 @@ def _write_message(buffer: io.BytesIO, message: Any, *, without_marks: bool) -> 
 def _write_field(buffer: io.BytesIO, message: Any, field: FieldDescriptor, *, without_marks: bool) -> None:
     value = getattr(message, field.name)
     kind = value_field(field).message_type
-    values: Any = value if is_repeated(field) else [value]
+    values: Any = value if field.is_repeated else [value]
     without_marks = without_marks and kind is not None and class_rules(kind) is not None
 
     if value_field(field) is not field:

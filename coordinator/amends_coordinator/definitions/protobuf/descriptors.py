@@ -19,7 +19,6 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._shared.payloads.rules import is_repeated
 from amends.v1 import annotations_pb2, code_changes_pb2
 from amends_coordinator.definitions.errors import DescriptorError, quote
 
@@ -61,7 +60,7 @@ def _has_valid_text(message: Message) -> bool:
         # The custom options of other libraries may hold anything, such as a map, and amends never reads them.
         if field.is_extension and not field.full_name.startswith("amends."):
             continue
-        values = value if is_repeated(field) else (value,)
+        values = value if field.is_repeated else (value,)
         if field.type == FieldDescriptor.TYPE_STRING and not all(isinstance(text, str) for text in values):
             return False
         if field.type == FieldDescriptor.TYPE_MESSAGE and not all(_has_valid_text(inner) for inner in values):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._shared.payloads.rules import field_rule, is_repeated
+from amends._shared.payloads.rules import field_rule
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def field_shape(field: FieldDescriptor) -> Shape:
         entry = field.message_type.fields_by_name
         return Shape(form="map", key=_value_name(entry["key"]), name=_value_name(entry["value"]))
     return Shape(
-        form="repeated" if is_repeated(field) else "single",
+        form="repeated" if field.is_repeated else "single",
         name=_value_name(field),
         message=field.message_type,
         enum=field.enum_type,
@@ -94,18 +94,9 @@ def mismatch(source: Shape, target: Shape) -> str | None:
     return f"a value of type {source} does not fit a field of type {target}{why}"
 
 
-def is_required(field: FieldDescriptor) -> bool:
-    """Return whether a field is `required`."""
-    # protobuf before 6.31 has only `label`, which later releases deprecate.
-    required = getattr(field, "is_required", None)
-    if required is None:
-        required = getattr(field, "label", None) == FieldDescriptor.LABEL_REQUIRED
-    return bool(required)
-
-
 def is_map(field: FieldDescriptor) -> bool:
     """Whether the field holds a map."""
-    return is_repeated(field) and field.message_type is not None and field.message_type.GetOptions().map_entry
+    return field.is_repeated and field.message_type is not None and field.message_type.GetOptions().map_entry
 
 
 def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
@@ -117,7 +108,7 @@ def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:
     scope: Descriptor | None = message
     names = path.split(".") if path else ()
     for name in names:
-        if scope is None or (fields and is_repeated(fields[-1])):
+        if scope is None or (fields and fields[-1].is_repeated):
             raise PathError(
                 f"{quote(path)}: {fields[-1].full_name} is of type {field_shape(fields[-1])}, which has no field"
                 f" {quote(name)}; end the path before it"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
 from amends_coordinator.definitions.protobuf.fields import is_map
 from amends_coordinator.definitions.validation.step_order import MAX_STEPS
@@ -34,7 +33,7 @@ def has_too_many_entries(message: Message) -> bool:
     pending = [message]
     while pending:
         for field, value in pending.pop().ListFields():
-            if is_repeated(field):
+            if field.is_repeated:
                 count += len(value)
                 if count > MAX_ENTRIES:
                     return True
@@ -45,5 +44,5 @@ def has_too_many_entries(message: Message) -> bool:
                 and not is_map(field)
                 and field.name not in ("options", "source_code_info")
             ):
-                pending.extend(value if is_repeated(field) else [value])
+                pending.extend(value if field.is_repeated else [value])
     return False

@@ -14,7 +14,6 @@ from amends._shared.payloads.rules import (
     empty_scalar,
     field_name,
     field_rule,
-    is_repeated,
     may_generate_id,
     payload_form,
 )
@@ -133,7 +132,7 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
 
     for field in target.fields:
         rule = field_rule(field) or PayloadField()
-        is_optional = rule.nullable or is_repeated(field) or rule.default_kind
+        is_optional = rule.nullable or field.is_repeated or rule.default_kind
         if field.name not in filled and not is_optional:
             violations.add(
                 path, f"{field_name(field)} is required, and nothing fills it; bind it, or give it a literal"

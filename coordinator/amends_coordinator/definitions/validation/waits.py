@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING
 from amends._shared.definitions.child_sagas import awaited_child
 from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.definitions.waits import LONGEST_SAGA_US, NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
-from amends._shared.payloads.rules import is_repeated
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none
 from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import quote
-from amends_coordinator.definitions.protobuf.fields import find_path, is_required
+from amends_coordinator.definitions.protobuf.fields import find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.durations import DurationRule
 
@@ -148,4 +147,4 @@ def _shows_absence(target: Target) -> bool:
         return False
     if is_python_target(target):
         return takes_none(target)
-    return field.has_presence and not (is_repeated(field) or is_required(field))
+    return field.has_presence and not (field.is_repeated or field.is_required)

@@ -18,7 +18,6 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
-from amends._shared.payloads.rules import is_repeated
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
 from amends_coordinator.definitions.protobuf.fields import is_map
@@ -128,7 +127,7 @@ def _fits_json(message: Message, schema: Schema) -> bool:
 
 def _values(field: FieldDescriptor, value: Any) -> Iterable[Any]:  # Any: fields hold values of every type
     values: Iterable[Any] = (value,)
-    if is_repeated(field):
+    if field.is_repeated:
         values = value.values() if is_map(field) else value
     return values
 

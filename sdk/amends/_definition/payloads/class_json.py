@@ -26,7 +26,6 @@ from amends._shared.payloads.rules import (
     TUPLE,
     UNION,
     field_rule,
-    is_repeated,
     parsed,
     payload_form,
     value_field,
@@ -77,7 +76,7 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
         # JSON has the bare value, but its message has one field that holds it.
         content = kind.fields[0]
         # ProtoJSON writes the message around an empty list as `{}`.
-        is_empty_box = value == {} and is_repeated(content) and value_field(content) is content
+        is_empty_box = value == {} and content.is_repeated and value_field(content) is content
         value = {BOX_KEY: [] if is_empty_box else value}
     elif form == TUPLE and shape is list:
         if len(value) != len(kind.fields):
@@ -121,7 +120,7 @@ def mark_nulls(value: Json, message: Json) -> None:
 def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
     element = value_field(field)
     rule = field_rule(field) or PayloadField()
-    if not is_repeated(field):
+    if not field.is_repeated:
         return None if value is None else _value(value, element, rule, path)
     if element is field and value.__class__ is list:
         return [_value(item, element, rule, f"{path}[{index}]") for index, item in enumerate(value)]
@@ -211,7 +210,7 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
     """Check what tells members apart: formats, choices and required fields."""
     rule = field_rule(field) or PayloadField()
     kind = field.message_type
-    if is_repeated(field) or value is None:
+    if field.is_repeated or value is None:
         return
 
     if kind is None:

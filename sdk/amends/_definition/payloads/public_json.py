@@ -22,7 +22,6 @@ from amends._shared.payloads.rules import (
     absence,
     field_rule,
     holds_sensitive,
-    is_repeated,
     payload_form,
     value_field,
 )
@@ -99,7 +98,7 @@ def inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor)
     if not (payload_form(value_field(field).message_type) and has_value(message, field)):
         return
     stored = getattr(message, field.name)
-    if not is_repeated(field):
+    if not field.is_repeated:
         yield value, key, stored
     elif value_field(field) is field:
         yield from ((value[key], index, inner) for index, inner in enumerate(stored))

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from amends._shared.payloads.rules import is_repeated
-
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
@@ -26,7 +24,7 @@ def lock_values(saga_input: Message, path: str) -> list[str]:
         field = value.DESCRIPTOR.fields_by_name[name]
         if field.has_presence and not value.HasField(name):
             is_unset = True
-        is_list = is_repeated(field)
+        is_list = field.is_repeated
         value = getattr(value, name)
 
     items = value if is_list else [value]

@@ -15,7 +15,6 @@ from amends._shared.payloads.rules import (
     class_rules,
     field_name,
     field_rule,
-    is_repeated,
     parsed,
     payload_form,
 )
@@ -117,7 +116,7 @@ def _read_field(message: Any, field: FieldDescriptor, *, needs_validation: bool)
 
     if why is Absence.OMITTED and rule is not None:
         return _default(message, field, rule)
-    if is_repeated(field) and (why is not Absence.NULL or rule is None):
+    if field.is_repeated and (why is not Absence.NULL or rule is None):
         return getattr(message, field.name)  # an empty list or map
     return None
 
@@ -139,7 +138,7 @@ def _default(message: Any, field: FieldDescriptor, rule: PayloadField) -> Any:
 
 def _is_true(value: Any, field: FieldDescriptor) -> bool:
     rule = (field_rule(field) or PayloadField()).value
-    if is_repeated(field):
+    if field.is_repeated:
         return bool(value)
     if rule.format == PayloadValue.FORMAT_JSON:
         return read_json(value) is not None
