@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.tls.certificates import read_certificates
+from amends._shared.tls.certificates import lifetime_used, read_certificates
 from amends._shared.tls.files import CredentialsError, server_credentials, watch_tls
 from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.auth.authenticator import Authenticator
@@ -46,7 +46,7 @@ class Security:
         """Return the largest share of its validity period that a certificate in use has spent, or 0 without TLS."""
         chains = [files.get().chain for files in (self._tls, self.participant_tls) if files is not None]
         leaves = (leaf for chain in chains for leaf in read_certificates(chain)[:1])
-        return max((leaf.lifetime_used() for leaf in leaves), default=0.0)
+        return max(map(lifetime_used, leaves), default=0.0)
 
 
 def _access_rules(settings: Settings) -> AccessRules:

@@ -76,7 +76,7 @@ def connection_faults(connection: StaticConnection, secrets: Secrets) -> dict[st
     if connection.token_file:
         checks["token_file"] = partial(secrets.token, connection.token_file)
     # Parse the files only if all of them are readable.
-    return _errors(checks) or _errors({"tls": partial(check_files, tls, secrets)})
+    return _errors(checks) or _errors({"tls": lambda: check_files(tls, secrets.contents(tls))})
 
 
 def _errors(checks: Mapping[str, Callable[[], object]]) -> dict[str, str]:
@@ -89,16 +89,14 @@ def _errors(checks: Mapping[str, Callable[[], object]]) -> dict[str, str]:
     return errors
 
 
-def check_files(tls: TlsOptions, secrets: Secrets) -> None:
+def check_files(tls: TlsOptions, contents: Sequence[bytes]) -> None:
     """Raise `SecretError` for invalid certificates or keys. gRPC would report only a failed connection."""
-    if tls.ca_file and (problem := ca_problem(secrets.content(tls.ca_file))):
+    authorities, chain, key = contents
+    if tls.ca_file and (problem := ca_problem(authorities)):
         raise SecretError(f"{tls.ca_file} in the secrets directory {problem}")
-    chain = tls.client_certificate_file
-    key = tls.client_key_file
-    if chain:
-        problem = key_pair_problem(secrets.path(chain), secrets.path(key), secrets.content(chain))
-        if problem:
-            raise SecretError(f"cannot use {chain} and {key} in the secrets directory: {problem}")
+    if tls.client_certificate_file and (problem := key_pair_problem(chain, key)):
+        names = f"{tls.client_certificate_file} and {tls.client_key_file}"
+        raise SecretError(f"cannot use {names} in the secrets directory: {problem}")
 
 
 def _check_renewal(tls: TlsOptions, old_files: Sequence[bytes], new_files: Sequence[bytes]) -> None:
@@ -150,15 +148,11 @@ class Secrets:
             return accepted.contents
 
         try:
-            contents = tuple(self.content(name) if name else b"" for name in names)
+            contents = self.contents(tls)
             if accepted is None or contents != accepted.contents:
-                check_files(tls, self)
+                check_files(tls, contents)
                 if accepted is not None:
                     _check_renewal(tls, accepted.contents, contents)
-                # OpenSSL validates by path, so it may have seen newer files than the cache holds.
-                fresh_contents = tuple(self.content(name, fresh=True) if name else b"" for name in names)
-                if contents != fresh_contents:
-                    return self.tls_files(tls)
                 accepted = self._accepted[names] = _AcceptedFiles(contents)
         except SecretError as error:
             if accepted is None:
@@ -169,11 +163,15 @@ class Secrets:
             accepted.retry_s = now_s + CACHE_TTL_S
         return accepted.contents
 
-    def content(self, name: str, *, fresh: bool = False) -> bytes:
+    def contents(self, tls: TlsOptions) -> tuple[bytes, ...]:
+        """Return the current contents of a connection's TLS files, unchecked. Raises `SecretError`."""
+        return tuple(self.content(name) if name else b"" for name in tls.files())
+
+    def content(self, name: str) -> bytes:
         """Return a file's content, as the same object until the file changes. Raises `SecretError`."""
         now_s = self._monotonic_s()
         cached = self._cache.get(name)
-        if cached is not None and not fresh and now_s - cached.checked_s < CACHE_TTL_S:
+        if cached is not None and now_s - cached.checked_s < CACHE_TTL_S:
             return cached.content
 
         path = self.path(name)

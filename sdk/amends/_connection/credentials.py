@@ -13,7 +13,7 @@ import grpc
 
 from amends._shared.headers import REVEAL
 from amends._shared.inputs import clean, expand_home, parse_bool, variable
-from amends._shared.tls.certificates import read_certificates
+from amends._shared.tls.certificates import SERVER_AUTH, allows, read_certificates
 from amends._shared.tls.files import TOKEN_LIMIT_BYTES, TlsMaterial, WatchedFiles, server_credentials, watch_tls
 from amends.errors import CredentialsError
 
@@ -95,7 +95,7 @@ class Credentials:
             return server_credentials(watch_tls(*self._paths, server=True))
         except CredentialsError:
             leaf = read_certificates(self._files.get().chain)[0]
-            if not leaf.allows_server:
+            if not allows(leaf, SERVER_AUTH):
                 raise
             return server_credentials(self._files)  # the files were valid, and a later change is being ignored
 

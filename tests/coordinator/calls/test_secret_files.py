@@ -72,7 +72,7 @@ def test_ca_bundle_validation_is_cached(folder: Path) -> None:
     for _ in range(10):
         began_s = time.perf_counter()
         with pytest.raises(SecretError, match="must be a PEM certificate chain"):
-            check_files(unfit, secrets)
+            check_files(unfit, secrets.contents(unfit))
         times_s.append(time.perf_counter() - began_s)
 
     first_s, *others_s = times_s

@@ -105,10 +105,7 @@ def test_participants_key_and_token_files(saved):
     assert Credentials(token_file=saved("token", '"s3cret"\n')).metadata() == (("authorization", "Bearer s3cret"),)
 
 
-@pytest.mark.parametrize("hides_memfd", [False, True])
-def test_certificates(saved, pems, monkeypatch, hides_memfd):
-    if hides_memfd:
-        monkeypatch.delattr("os.memfd_create", raising=False)
+def test_certificates(saved, pems):
     authority, certificate, private_key = pems
     chain = saved("chain.pem", certificate.rstrip() + authority)
     material = watch_tls(saved("ca.pem", authority), chain, saved("key.pem", private_key), server=True).get()
