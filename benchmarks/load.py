@@ -85,7 +85,7 @@ def client_driven(client: SagaClient) -> OneOrder:
         note = own_note()
         async with client.open() as saga:
             for name in NAMES:
-                await saga.call(name, Do, DoRequest(name=note, amount=Behaviour.SUCCEED), participant=name)
+                await saga.call(name, Do(name=note, amount=Behaviour.SUCCEED), participant=name)
 
     return one
 

@@ -26,7 +26,7 @@ async def client_driven(trial: Trial, number: int) -> None:
     async def drive() -> None:
         async with trial.client.open() as saga:
             for step in ("first", "second"):
-                await saga.call(step, work, Work(step, DOCUMENT))
+                await saga.call(step, work(Work(step, DOCUMENT)))
         assert isinstance(saga.outcome, Committed), saga.outcome
 
     await trial.serve(worker)

@@ -145,17 +145,17 @@ async def client_driven(trial: Trial, number: int) -> None:
     async with trial.client.open() as saga:
         with trial.measure("run", number):
             for step in items(number):
-                await saga.call(step.replace("-", "_"), work, Work(step, DOCUMENT))
+                await saga.call(step.replace("-", "_"), work(Work(step, DOCUMENT)))
         if number == DOCUMENT_LIMIT + 1:
             with refused(SAGA_LIMIT):
-                await saga.call("more", work, Work("more", DOCUMENT))
+                await saga.call("more", work(Work("more", DOCUMENT)))
     with trial.measure("resume", number):
         async with trial.client.open(saga.saga_id, resume=True) as resumed:
-            await resumed.call("item_0", work, Work("item-0", DOCUMENT))
+            await resumed.call("item_0", work(Work("item-0", DOCUMENT)))
     with trial.measure("roll back", number), suppress(ZeroDivisionError):
         async with trial.client.open() as saga:
             for step in items(number):
-                await saga.call(step.replace("-", "_"), work, Work(step, DOCUMENT))
+                await saga.call(step.replace("-", "_"), work(Work(step, DOCUMENT)))
             raise ZeroDivisionError
     await read(trial, saga.saga_id, number, repeats=1)
 

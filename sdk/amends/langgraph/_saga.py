@@ -140,13 +140,13 @@ class GraphSaga(AttachedSaga):
         """Wait for the outcome of a saga that is already decided."""
         await self._wait(await self.read())
 
-    async def _call(self, name: str, method: Any = NO_INPUT, request: Any = None, **options: Any) -> Any:
+    async def _call(self, name: str, call: Any = NO_INPUT, **options: Any) -> Any:
         self._running()
-        options = with_declared(as_call(method, f"step {name!r}").method, options)
-        send = partial(super().call, method=method, request=request, **options)
+        options = with_declared(as_call(call, f"step {name!r}").method, options)
+        send = partial(super().call, call=call, **options)
         if not options.get("read_only"):
             return await self._act(name, self.tasks.steps.call_key(name), send)
-        read = self._requests.execute(name, method, request, None, None, {"read_only": True}).message
+        read = self._requests.execute(name, call, None, None, {"read_only": True}).message
         digest = self._thread.digest([read.method, read.request.value])
         key = self.tasks.steps.call_key(f"{name} {digest}")
         step = self.tasks.steps.name_step(name, key)

@@ -96,7 +96,7 @@ async def test_step_response_is_whole_or_refused(site):
 async def test_step_response_of_a_client_driven_saga_is_whole_or_refused(secured):
     async with secured.participant(), secured.client("shop") as client, secured.client("viewer") as viewer:
         async with client.open("c1", name="store") as saga:
-            await saga.commit(pivot=saga.defer("store", Store, INPUT))
+            await saga.commit(pivot=saga.defer("store", Store.with_request(INPUT)))
         assert (await client.handle("store", "c1").step_response("store", StoreResponse)).receipt == RECEIPT
         with pytest.raises(PermissionDeniedError):
             await viewer.handle("store", "c1").step_response("store", StoreResponse)
@@ -104,7 +104,7 @@ async def test_step_response_of_a_client_driven_saga_is_whole_or_refused(secured
 
 async def test_commit_returns_the_whole_pivot_response(secured):
     async with secured.participant(), secured.client("shop") as client, client.open(name="store") as saga:
-        assert (await saga.commit(pivot=saga.defer("store", Store, INPUT))).receipt == RECEIPT
+        assert (await saga.commit(pivot=saga.defer("store", Store.with_request(INPUT)))).receipt == RECEIPT
 
 
 async def test_nothing_is_masked_without_authentication(site):

@@ -96,7 +96,7 @@ async def test_driver_gets_whole_responses_without_a_ledger_read(site, monkeypat
     async with site.coordinator(), site.participant(), site.client("shop") as client:
         monkeypatch.setattr(MemoryLedger, "load", lambda *_: pytest.fail("the saga was read"))
         async with (await streaming(client)).open(name="store") as saga:
-            assert (await saga.call("a", Store, INPUT)).receipt == RECEIPT
+            assert (await saga.call("a", Store.with_request(INPUT))).receipt == RECEIPT
     assert len(traffic.starts) == 3
 
 
@@ -144,7 +144,7 @@ async def test_call_credentials_outlive_the_token_of_the_stream(site, monkeypatc
             assert (await client.run(store, INPUT)).output.receipt == RECEIPT
         else:
             async with client.open(name="store") as saga:
-                assert (await saga.call("a", Store, INPUT)).receipt == RECEIPT
+                assert (await saga.call("a", Store.with_request(INPUT))).receipt == RECEIPT
 
 
 async def test_each_request_counts_against_the_rate_limit(site):

@@ -34,7 +34,7 @@ class Coded(BaseAgent):
 
 
 async def buy(name):
-    await current_saga().call(name, work, Job(name))
+    await current_saga().call(name, work(Job(name)))
 
 
 def changes(key):

@@ -103,7 +103,7 @@ async def test_pages_escape_markup_and_redact_payloads(site):
     with TracerProvider().get_tracer("test").start_as_current_span("request") as span:
         await site.fail("s1")
     async with site.http("operator") as client, site.sagas.open(saga_id="c1") as driven:
-        await driven.call("own", Store, INPUT)
+        await driven.call("own", Store.with_request(INPUT))
         await submit(client, "/holds/new", scope="definition", target="other", reason=MARKUP)
         for path in (*paths(VIEWS.keys() - {"/jobs/{id}"}), "/sagas/c1", f'/sagas?label=a=">{MARKUP}'):
             response = await client.get(path)

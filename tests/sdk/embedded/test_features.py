@@ -73,7 +73,7 @@ async def test_declared_and_client_driven_sagas_run_on_an_encrypted_ledger(url, 
         assert isinstance(await handle.wait(BOUND), Committed)
 
         async with client.open("driven") as saga:
-            await saga.call("reserve", reserve, Order("secret-card"))
+            await saga.call("reserve", reserve(Order("secret-card")))
             await saga.abort()
 
     assert calls == ["reserve no", "release no", "reserve signalled", "reserve driven", "release driven"]
@@ -92,7 +92,7 @@ async def test_sagas_run_on_a_loop_with_eager_tasks(url):
         async with asyncio.timeout(BOUND.total_seconds()), amends.embedded(url, services=SERVICES) as client:
             assert isinstance(await client.run(buy, Order("declined"), saga_id="no"), Compensated)
             async with client.open("driven") as saga:
-                await saga.call("reserve", reserve, Order())
+                await saga.call("reserve", reserve(Order()))
                 await saga.abort()
     finally:
         loop.set_task_factory(None)
@@ -233,8 +233,8 @@ def test_handlers_of_the_sync_form_use_the_client(url):
             await client.get("from-loop")
 
     with amends.embedded_sync(url, services=[service, *SERVICES]) as sagas, sagas.open() as saga:
-        saga.call("blocking", blocking, Job("a"), read_only=True)
-        saga.commit(pivot=saga.defer("loop", on_the_loop, Job("b")))
+        saga.call("blocking", blocking(Job("a")), read_only=True)
+        saga.commit(pivot=saga.defer("loop", on_the_loop(Job("b"))))
     assert calls == ["reserve from-thread", "reserve from-loop"]
     sagas.close()
     with pytest.raises(amends.ClientClosedError):
@@ -275,6 +275,6 @@ async def test_thread_needs_a_blocking_client_in_the_async_form(url):
 
         def order():
             with SyncSagaClient(client.target) as blocking, blocking.open() as saga:
-                return saga.commit(pivot=saga.defer("pay", pay, Order()))
+                return saga.commit(pivot=saga.defer("pay", pay(Order())))
 
         assert (await asyncio.to_thread(order)).pid

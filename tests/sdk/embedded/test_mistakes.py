@@ -111,7 +111,7 @@ async def test_step_without_its_service_and_second_embed(url, tmp_path):
 
         with pytest.raises(InvalidDefinitionError, match=r"embedded\.Mail: add it to services="):
             async with client.open() as saga:
-                await saga.call("notify", notify, Order(), read_only=True)
+                await saga.call("notify", notify(Order()), read_only=True)
         with pytest.raises(InvalidDefinitionError, match='name="bank"'):
             await client.start(elsewhere, Order())
         with pytest.raises(InvalidDefinitionError, match=r"embedded\.Builder: add it to services="):

@@ -41,7 +41,7 @@ class Shop(Store):
         return builder.compile(checkpointer=self.saver)
 
     def run(self, graph, given, config=None, **options):
-        options = {"saga_id": "s", "idle_timeout": timedelta(days=7), "timeout": timedelta(days=30), **options}
+        options = {"saga_id": "s", "idle_timeout": timedelta(days=7), "saga_timeout": timedelta(days=30), **options}
         return run_graph(self.client, graph, given, config or self.config, **options)
 
     def start(self, graph, **options):

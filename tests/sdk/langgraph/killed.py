@@ -36,7 +36,9 @@ def order(saver, point="", drink="tea"):
 def run(client, graph, saga_id, **options):
     config = {"configurable": {"thread_id": saga_id}}
     day = timedelta(days=1)
-    return run_graph(client, graph, {"notes": []}, config, saga_id=saga_id, idle_timeout=day, timeout=day, **options)
+    return run_graph(
+        client, graph, {"notes": []}, config, saga_id=saga_id, idle_timeout=day, saga_timeout=day, **options
+    )
 
 
 async def main(address, checkpoints, saga_id):

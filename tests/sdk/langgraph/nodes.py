@@ -19,7 +19,7 @@ class State(TypedDict, total=False):
 
 
 def buy(name, item=None):
-    return current_saga().call(name, take, Item(item or name))
+    return current_saga().call(name, take(Item(item or name)))
 
 
 def buys(name, item=None):

@@ -253,7 +253,7 @@ async def test_code_that_has_failed_may_repeat_its_step(shop, how):
 async def test_repeated_read_runs_again_unless_its_node_restarts(shop):
     async def reads_twice(state):
         for _ in range(2):
-            await current_saga().call("stock", take, Item("stock"), read_only=True)
+            await current_saga().call("stock", take(Item("stock")), read_only=True)
         interrupt("approve?")
 
     await shop.start(graph := shop.chain(reads_twice, reads_twice), required_steps=["stock"])
@@ -294,7 +294,7 @@ async def test_reads_under_one_name_keep_their_results_in_any_order(shop):
 
     async def reads(state):
         for item in next(orders):
-            await current_saga().call("stock", take, Item(item), read_only=True)
+            await current_saga().call("stock", take(Item(item)), read_only=True)
         interrupt("approve?")
 
     await shop.start(graph := shop.chain(reads))
@@ -596,7 +596,7 @@ async def test_restarted_node_may_change_a_rejected_request(shop, read_only):
 
     async def pays(state):
         try:
-            await current_saga().call("pay", take, Item(state["notes"][-1]), read_only=read_only)
+            await current_saga().call("pay", take(Item(state["notes"][-1])), read_only=read_only)
         except StepRejected:
             interrupt(f"replace {state['notes'][-1]}")
         interrupt("ship?")

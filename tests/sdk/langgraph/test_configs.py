@@ -82,7 +82,7 @@ async def test_caught_interrupt_rolls_back_without_the_callbacks(shop, how):
 async def test_subgraph_asks_and_commits_with_other_callbacks_or_in_an_os_thread(shop, how):
     def pays(state):
         if interrupt("approve?"):
-            current_sync_saga().call("tea", take, Item("tea"))
+            current_sync_saga().call("tea", take(Item("tea")))
 
     graphs = [shop.chain(pays, subgraph=True)]
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 @tool
 async def order(number: int) -> str:
     """Read an item's price, and buy it."""
-    await current_saga().call(f"price_{number}", take, Item("price"), read_only=True)
+    await current_saga().call(f"price_{number}", take(Item("price")), read_only=True)
     return (await buy(f"buy_{number}")).key
 
 

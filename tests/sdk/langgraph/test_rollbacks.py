@@ -122,7 +122,7 @@ async def test_saga_that_undid_nothing_leaves_the_conversation(shop, step):
     async def looks(state):
         if step in ("read_only", "rejected"):
             item = Item("sold-out" if step == "rejected" else "tea")
-            await current_saga().call("look", take, item, read_only=step == "read_only")
+            await current_saga().call("look", take(item), read_only=step == "read_only")
 
     first = await shop.run(checkout(shop.saver, replies, looks), {"messages": ["Tea."]}, required_steps=["charge"])
     get = shop.client.get
@@ -208,7 +208,7 @@ async def test_turn_outside_run_graph_stays_without_the_undone_work(shop, saver,
 @pytest.mark.parametrize("layout", ["node", "subgraph", "subgraph_with_state"])
 async def test_corrected_order_keeps_what_a_node_wrote_before_the_first_undone_step(shop, layout):
     async def picks(state):
-        await current_saga().call("look", take, Item("look"), read_only=True)
+        await current_saga().call("look", take(Item("look")), read_only=True)
         wish = state["messages"][-1].content
         return {} if wish == "again" else {"item": wish, "paid": False}
 
@@ -241,7 +241,7 @@ async def test_next_saga_has_no_tool_call_without_a_result(shop, item):
 async def test_undone_step_of_another_client_drops_the_work_of_all_nodes(shop):
     await shop.run(checkout(shop.saver, lambda _: {"paid": True}, asks), {})
     async with shop.client.attach("s") as saga:
-        await saga.call("charge", take, Item("charge"))
+        await saga.call("charge", take(Item("charge")))
         await saga.abort()
     await shop.run(checkout(shop.saver, pays), {}, saga_id="t")
     assert shop.names("t") == ["charge"]

@@ -28,8 +28,8 @@ async def test_each_name_acts_once_across_a_restart(shop):
 
 async def test_sync_node_names_its_steps_by_their_data(shop):
     def reserves(state):
-        current_sync_saga().on_compensated("sorry_TEA-42", take, Item("sorry"))
-        current_sync_saga().call("reserve_TEA-42", take, Item("tea"))
+        current_sync_saga().on_compensated("sorry_TEA-42", take(Item("sorry")))
+        current_sync_saga().call("reserve_TEA-42", take(Item("tea")))
 
     run = await shop.start(shop.chain(reserves, fails))
     assert [saga async for saga in shop.client.watch("s")]  # The watch ends after the `on_compensated` step.
@@ -40,7 +40,7 @@ async def test_sync_node_names_its_steps_by_their_data(shop):
 async def test_name_that_is_no_text_rolls_back_even_if_the_error_is_caught(shop):
     async def hides(state):
         with suppress(Exception):
-            await current_saga().call(42, take, Item("tea"))
+            await current_saga().call(42, take(Item("tea")))
 
     assert (await shop.start(shop.chain(hides))).status == "compensated"
 

@@ -31,7 +31,7 @@ async def test_swallowed_interrupt_rolls_back_before_the_next_step(shop, where):
 
     def sync_step(state):
         swallows()
-        current_sync_saga().call("cup", take, Item("cup"))
+        current_sync_saga().call("cup", take(Item("cup")))
 
     async def question(state):
         swallows()

@@ -181,8 +181,7 @@ class Program:
 
         action = options.action_of(step)
         work = Work(script)
-        call = (action(work),) if step.declares_guarantee else (action, payload_of(step, work))  # both forms
-        receipt = await saga.call(step.name, *call, **chosen)
+        receipt = await saga.call(step.name, action(work), **chosen)
         self._requested.add(step.name)
         self._evidence.responses.append((step.name, receipt.ticket))
 
@@ -229,7 +228,7 @@ class Program:
     async def _on_compensated(self, saga, step):
         action = options.action_of(step)
         work = Work(options.script_of(self._saga, step))
-        await saga.on_compensated(step.name, action, payload_of(step, work), **options.action_options(step))
+        await saga.on_compensated(step.name, action(work), **options.action_options(step))
         self._evidence.registered.add(step.name)
 
     async def _commit(self, saga, steps):
@@ -244,7 +243,7 @@ class Program:
                 call = action(Work(script, step.reads, deferred[step.reads].response.ticket))
                 deferred[step.name] = saga.defer(step.name, call, **chosen)
             else:
-                deferred[step.name] = saga.defer(step.name, action, payload_of(step, Work(script)), **chosen)
+                deferred[step.name] = saga.defer(step.name, action(Work(script)), **chosen)
 
         self._requested.update(deferred)
         self._evidence.attempted.update(deferred)

@@ -63,7 +63,7 @@ async def serve(address):
 async def run(client):
     assert await (await client.start(QUICK, ORDER)).result() == ORDER
     async with client.open() as saga:
-        assert await saga.call("echo", echo, ORDER, read_only=True) == ORDER
+        assert await saga.call("echo", echo(ORDER), read_only=True) == ORDER
 
 
 async def by_name(client):
@@ -74,7 +74,7 @@ async def begin(client):
     """Leave a declared and a client-driven saga unfinished."""
     await (await client.start(SLOW, ORDER, saga_id="declared")).signal("early", Line("cup"))
     saga = await client.open(saga_id="driven", idle_timeout=HOUR).__aenter__()
-    await saga.call("echo", echo, ORDER, read_only=True)
+    await saga.call("echo", echo(ORDER), read_only=True)
     os._exit(0)
 
 
@@ -85,7 +85,7 @@ async def finish(client):
     await handle.signal("late", Line("pot"))
     assert await handle.result() == ORDER
     async with client.open(saga_id="driven", resume=True) as saga:
-        assert await saga.call("echo", echo, ORDER, read_only=True) == ORDER
+        assert await saga.call("echo", echo(ORDER), read_only=True) == ORDER
 
 
 async def main(role, address):

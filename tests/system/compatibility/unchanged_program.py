@@ -126,7 +126,7 @@ async def begin(client, batch):
         await until_waiting(client, f"{batch}-function", "approval-1")
 
     driven = await client.open(saga_id=f"{batch}-driven", idle_timeout=HOUR).__aenter__()
-    await driven.call("first", book, Parcel("tea"))
+    await driven.call("first", book(Parcel("tea")))
     os._exit(0)  # A normal exit would abort the open saga.
 
 
@@ -148,7 +148,7 @@ async def finish(client, batch):
 
     async with client.open(saga_id=f"{batch}-driven", resume=True) as driven:
         for name in ("first", "second"):
-            assert await driven.call(name, book, Parcel("tea")) == Parcel("tea")
+            assert await driven.call(name, book(Parcel("tea"))) == Parcel("tea")
 
 
 async def main(role, address, *arguments):

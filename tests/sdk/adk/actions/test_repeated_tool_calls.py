@@ -138,7 +138,7 @@ async def test_tool_whose_step_declares_read_only_reads_again(chat):
 @with_chat
 async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat, tool, second, crashes_again):
     async def book(name: str):
-        await current_saga().call(f"book_{name.lower()}", work, Job(name))
+        await current_saga().call(f"book_{name.lower()}", work(Job(name)))
 
     helper = agent("helper", (tool, {"name": "1A"}))
     helper.tools.append(book)
@@ -190,7 +190,7 @@ async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
 @with_chat
 async def test_agent_tool_that_an_earlier_release_left_interrupted_keeps_one_choice(chat):
     async def book(name: str):
-        await current_saga().call(f"book_{name}", work, Job(name))
+        await current_saga().call(f"book_{name}", work(Job(name)))
 
     helper = agent("helper", ("book", {"name": "a"}), ("book", {"name": "b"}), tool=book)
     hooks["a"] = chat.kill
@@ -209,7 +209,7 @@ async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, 
     hooks["tea"] = chat.kill
 
     async def buy(callback_context=None):
-        await current_saga().call(f"buy_{(name := next(choices))}", work, Job(name))
+        await current_saga().call(f"buy_{(name := next(choices))}", work(Job(name)))
 
     async def buy_cheapest():
         await buy()
@@ -237,7 +237,7 @@ async def test_own_code_that_chooses_differently_after_a_crash_rolls_back(chat, 
 async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
     def calls(name):
         async def callback(**_):
-            await current_saga().call(name, work, Job(name))
+            await current_saga().call(name, work(Job(name)))
 
         return callback
 

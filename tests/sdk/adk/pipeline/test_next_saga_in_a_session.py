@@ -96,7 +96,7 @@ async def test_cart_that_the_sequence_fills_survives_in_a_user_key(chat):
 class Cashier(BaseAgent):
     async def _run_async_impl(self, ctx):
         if not ctx.session.state.get("paid"):
-            await current_saga().call("charge", work, Job("charge"))
+            await current_saga().call("charge", work(Job("charge")))
             actions = EventActions(state_delta={"paid": True})
             yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=actions)
 

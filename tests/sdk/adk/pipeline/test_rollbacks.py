@@ -24,7 +24,7 @@ from tests.sdk.adk.nesting import DELEGATE, PLACES, in_workflow
 
 class Worker(BaseAgent):
     async def _run_async_impl(self, ctx):
-        await current_saga().call("custom", work, Job("custom"))
+        await current_saga().call("custom", work(Job("custom")))
         yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=EventActions())
 
 

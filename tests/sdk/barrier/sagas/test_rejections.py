@@ -140,7 +140,7 @@ def test_client_driven_step(amount, booked):
     async def body(rehearsal):
         with pytest.raises(errors.AmendsError):
             async with rehearsal.client.open("s") as saga:
-                await saga.call("debit", debit, Debit(amount), rejected_if=declined, retry=ONCE)
+                await saga.call("debit", debit(Debit(amount)), rejected_if=declined, retry=ONCE)
         return await rehearsal.settled("s")
 
     assert rehearse(body, Network(replies=["action"])).state == saga_pb2.Saga.STATE_COMPENSATED

@@ -419,7 +419,7 @@ def test_only_the_item_with_another_request_stops(bank, lost):
 def test_client_driven_step_stops(bank, lost):
     async def drive(rehearsal, amount):
         async with rehearsal.client.open(ID) as saga:
-            await saga.call("debit", bank.debit, Order(amount), retry=ONCE)
+            await saga.call("debit", bank.debit(Order(amount)), retry=ONCE)
 
     async def main():
         async with bank.rehearsal() as rehearsal:

@@ -51,7 +51,7 @@ def test_client_driven_saga_sends_and_receives_metadata():
         async with client.open(metadata=TENANT) as saga:
             for name, expected in (("reject", DETAILS), ("reject", DETAILS), ("decline", {"limit": "5"})):
                 with pytest.raises(StepRejected) as caught:
-                    await saga.call(name, charge, Script([name]), rejected_if=lambda r: is_set(r.error))
+                    await saga.call(name, charge(Script([name])), rejected_if=lambda r: is_set(r.error))
                 assert caught.value.metadata == expected
 
     rehearse(program)

@@ -240,7 +240,7 @@ async def test_steps_that_wait_for_sagas_free_their_threads(serving, style):
             blocking.run(shipment, job)
         else:
             with blocking.open() as saga:
-                saga.call("ship", ship, job, read_only=True)
+                saga.call("ship", ship(job), read_only=True)
 
     shipment = saga_of(pivot=ship)
     async with serving(service, 2) as client:
