@@ -27,6 +27,7 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
+from amends._shared.extras import MissingExtraError, require_extra
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.adapter import ExportingTelemetry
@@ -166,13 +167,11 @@ class _PrometheusEndpoint:
 
     def __init__(self, config: TelemetryConfig) -> None:
         try:
-            from opentelemetry.exporter.prometheus import PrometheusMetricReader
-            from prometheus_client import start_http_server
-        except ImportError:
-            raise ExportError(
-                "the Prometheus exporter is not installed: add amends[prometheus] to your install command, "
-                "or unset AMENDS_PROMETHEUS_PORT"
-            ) from None
+            require_extra("prometheus")
+        except MissingExtraError as error:
+            raise ExportError(f"cannot serve AMENDS_PROMETHEUS_PORT: {error}") from None
+        from opentelemetry.exporter.prometheus import PrometheusMetricReader
+        from prometheus_client import start_http_server
 
         try:
             self._server, _ = start_http_server(config.prometheus_port, addr=config.prometheus_host)

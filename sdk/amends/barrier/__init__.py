@@ -23,15 +23,10 @@ The barrier keeps one row per key in the participant's own database.
 
 from __future__ import annotations
 
-from importlib import import_module
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
 
-try:
-    import_module("sqlalchemy.ext.asyncio")  # SQLAlchemy 2.1 needs greenlet for this; the coordinator extra lacks it
-except ImportError as error:
-    raise ModuleNotFoundError(
-        "amends.barrier needs SQLAlchemy with asyncio support. Add the extra to your install command: amends[barrier]",
-        name="sqlalchemy",
-    ) from error
+require_extra("barrier")
 
 from amends._storage.barrier.effect import Effect, EffectState
 from amends._storage.barrier.errors import BarrierUseError

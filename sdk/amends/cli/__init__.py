@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import gc
 import sys
-from importlib.util import find_spec
 
+from amends._shared.extras import MissingExtraError, require_extra
 from amends.cli.signals import default_sigint
-
-EXTRA_MODULES = {"rich", "typer"}
 
 
 def main() -> int:
     """Run the command in `sys.argv` and return its exit code."""
-    if not all(map(find_spec, EXTRA_MODULES)):
-        sys.stderr.write("The amends command needs the cli extra. Add the extra to your install command: amends[cli]\n")
+    try:
+        require_extra("cli")
+    except MissingExtraError as error:
+        print(error, file=sys.stderr)
         return 1
+
     gc.set_threshold(10_000)  # Imports leave little garbage, and looking for it takes a tenth of their time.
     with default_sigint():
         from amends.cli.app import run

@@ -9,6 +9,7 @@ import typer
 from typer.core import TyperGroup
 
 from amends._operator.errors import CommandError
+from amends._shared.extras import MissingExtraError
 from amends._shared.formats import cut, escape
 from amends._shared.inputs import BOM
 from amends.errors import CredentialsError, EmbeddedError
@@ -31,7 +32,7 @@ class PlainErrors(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         try:
             return super().invoke(ctx)
-        except (CredentialsError, EmbeddedError) as error:
+        except (CredentialsError, EmbeddedError, MissingExtraError) as error:
             typer.echo(escape(str(error)), err=True)
             raise typer.Exit(1) from error
         except CommandError as error:

@@ -40,14 +40,10 @@ sent twice: in that thread, and in the handler's.
 
 from __future__ import annotations
 
-from importlib import import_module
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
 
-try:
-    import_module("django.db")
-except ImportError as error:
-    raise ModuleNotFoundError(
-        "amends.django needs Django. Add the extra to your install command: amends[django]", name="django"
-    ) from error
+require_extra("django")
 
 from amends._storage.barrier.effect import Effect, EffectState
 from amends._storage.barrier.errors import BarrierUseError

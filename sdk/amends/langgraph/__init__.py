@@ -7,12 +7,10 @@ and `_self_check` tests them.
 
 from __future__ import annotations
 
-from importlib.util import find_spec
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
 
-if find_spec("langgraph") is None:
-    raise ModuleNotFoundError(
-        "amends.langgraph needs langgraph. Add the extra to your install command: amends[langgraph]", name="langgraph"
-    )
+require_extra("langgraph")
 
 from amends.langgraph._run import GraphRun, run_graph
 from amends.langgraph._saga import current_saga, current_sync_saga

@@ -5,15 +5,10 @@ Requires the `barrier` extra. `amends.outbox.kafka` publishes to Kafka, and `ame
 
 from __future__ import annotations
 
-from importlib import import_module
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
 
-try:
-    import_module("sqlalchemy.ext.asyncio")  # SQLAlchemy 2.1 needs greenlet, which the coordinator extra lacks
-except ImportError as error:
-    raise ModuleNotFoundError(
-        "amends.outbox needs SQLAlchemy with asyncio support. Add the extra to your install command: amends[barrier]",
-        name="sqlalchemy",
-    ) from error
+require_extra("barrier")
 
 from amends._storage.outbox.errors import OutboxUseError, PublishError, PublisherUnavailableError
 from amends._storage.outbox.event import Event, Publisher

@@ -14,14 +14,12 @@ import re
 import threading
 from concurrent.futures import Future
 from functools import partial
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
-if find_spec("confluent_kafka") is None:
-    raise ModuleNotFoundError(
-        "amends.outbox.kafka requires confluent-kafka. Add the extra to your install command: amends[kafka]",
-        name="confluent_kafka",
-    )
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
+
+require_extra("kafka")
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 

@@ -15,13 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-if find_spec("nats") is None:
-    raise ModuleNotFoundError(
-        "amends.outbox.nats requires nats-py. Add the extra to your install command: amends[nats]", name="nats"
-    )
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
+
+require_extra("nats")
 
 import nats
 from nats import errors

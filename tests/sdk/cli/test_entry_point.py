@@ -40,7 +40,7 @@ def test_without_the_cli_extra(module: str) -> None:
     done = python(WITHOUT.format(module=module, argv=["amends", "version"]))
     assert done.returncode == 1
     assert done.stdout == ""
-    assert done.stderr == "The amends command needs the cli extra. Add the extra to your install command: amends[cli]\n"
+    assert done.stderr == f"No module named {module!r}. Add the extra to your install command: amends[cli]\n"
 
 
 @pytest.mark.sampled(2)

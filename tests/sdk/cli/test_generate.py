@@ -199,7 +199,7 @@ def test_other_protoc_errors_pass_through(protos: Path, runner: CliRunner) -> No
 def test_a_missing_plugin(protos: Path, runner: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generate, "PLUGINS", ("protoc-gen-absent",))
     assert refused(runner, str(protos / "bakery.proto"), "-I", "protos") == [
-        f"the protoc plugin protoc-gen-absent is missing (the package mypy-protobuf): {generate.EXTRA}"
+        "the protoc plugin protoc-gen-absent of the package mypy-protobuf is not on PATH"
     ]
 
 

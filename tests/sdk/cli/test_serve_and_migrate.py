@@ -122,4 +122,6 @@ def test_without_the_coordinator_extra(command: str, module: str) -> None:
     )
     assert done.returncode == 1
     assert done.stdout == ""
-    assert done.stderr.endswith(f"(no module {module}). Add the extra to your install command: amends[coordinator]\n")
+    assert done.stderr.endswith(
+        f"No module named {module!r}. Add the extra to your install command: amends[coordinator]\n"
+    )

@@ -6,7 +6,6 @@ import asyncio
 import signal
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from importlib.util import find_spec
 from typing import Annotated
 
 import typer
@@ -15,6 +14,7 @@ import amends
 from amends._connection.channel import check_target
 from amends._console.config import DEFAULT_PORT, Config
 from amends._operator.errors import CommandError
+from amends._shared.extras import require_extra
 from amends._shared.formats import escape
 from amends._shared.inputs import variable
 from amends.cli.connection import (
@@ -27,10 +27,6 @@ from amends.cli.connection import (
 from amends.cli.global_options import credential_options
 from amends.cli.options import TRACE_URL, TraceUrl, trimmed
 from amends.errors import CredentialsError, EmbeddedError, InvalidAddressError
-
-
-def has_console_extra() -> bool:
-    return all(map(find_spec, ("cachetools", "jinja2", "starlette", "uvicorn")))
 
 
 def console(
@@ -57,10 +53,7 @@ def console(
     In the browser, / finds a saga by its id, an idempotency key or a dead letter's id. j, k and Enter select a row, and
     g followed by a letter opens a page. The browser must support CSS light-dark().
     """
-    if not has_console_extra():
-        raise CommandError(
-            "This command needs the console extra. Add the extra to your install command: amends[console]"
-        )
+    require_extra("console")
 
     ledger_url = coordinator if is_ledger_alone(coordinator) else ""
     if is_ledger_url(coordinator):

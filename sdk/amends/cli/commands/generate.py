@@ -30,7 +30,6 @@ from amends.v1.annotations_pb2 import StepOptions
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")
 EXPORTED_FOLDERS = ("amends/types/", "amends/replies/")
 """`amends export` writes these protos. The SDK has no modules for them, so they are generated with their importers."""
-EXTRA = "add amends[cli] to your install command"
 COPIED_COMMENT = re.compile(
     r'(?P<head>:\n(?P<indent> +)""")(?!Missing associated documentation|Constructor\.\n)(?P<text>.*?)'
     r'(?P<tail>\n(?P=indent)"""\n(?=\n| +context\.))',
@@ -239,14 +238,12 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
 
 def protoc_command() -> list[str]:
     """Return the protoc command with the mypy-protobuf plugins."""
-    if find_spec("grpc_tools") is None:
-        raise CommandError(f"protoc is missing (the package grpcio-tools): {EXTRA}")
     command = [sys.executable, "-m", "grpc_tools.protoc"]
     for plugin in PLUGINS:
         lookups = (shutil.which(plugin, path=folder) for folder in _script_folders())
         executable = next((path for path in lookups if path), None)
         if executable is None:
-            raise CommandError(f"the protoc plugin {plugin} is missing (the package mypy-protobuf): {EXTRA}")
+            raise CommandError(f"the protoc plugin {plugin} of the package mypy-protobuf is not on PATH")
         command.append(f"--plugin={plugin}={executable}")
     return command
 

@@ -7,7 +7,6 @@ import os
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
-from importlib import import_module
 from typing import Annotated, NamedTuple
 from uuid import uuid4
 
@@ -15,7 +14,8 @@ import typer
 
 from amends._console.config import DEFAULT_PORT
 from amends._operator.errors import CommandError
-from amends.cli.commands.console import has_console_extra, serve_dev_console
+from amends._shared.extras import missing_module, require_extra
+from amends.cli.commands.console import serve_dev_console
 from amends.cli.render.events import EventPrinter
 from amends.cli.signals import default_sigint
 
@@ -53,8 +53,9 @@ def serve(
     if one fails its first start, the command exits with 1. SIGTERM drains all workers.
     """
     with default_sigint():
-        with coordinator_extra():
-            from amends_coordinator import bootstrap
+        require_extra("coordinator")
+        from amends_coordinator import bootstrap
+
         code = bootstrap.main(
             host=host,
             port=port,
@@ -70,8 +71,9 @@ def serve(
 
 def migrate(ledger_url: LedgerUrl = None) -> None:
     """Upgrade the ledger's schema to this release. This is safe to repeat."""
-    with coordinator_extra():
-        from amends_coordinator import bootstrap
+    require_extra("coordinator")
+    from amends_coordinator import bootstrap
+
     try:
         with bootstrap.standard_logging():  # Warnings then go to standard error.
             typer.echo(bootstrap.migrate(ledger_url))
@@ -96,15 +98,16 @@ def dev(
         raise CommandError("Give either --keep or --ledger-url, not both.")
 
     with default_sigint():
-        with coordinator_extra():
-            from amends_coordinator import bootstrap
+        require_extra("coordinator")
+        from amends_coordinator import bootstrap
+
         with dev_ledger(keep=keep, url=ledger_url) as ledger:
             printer = EventPrinter(ledger=ledger.description)
             tasks: list[asyncio.Task[None]] = []  # the coordinator's event loop cancels them when it closes
 
             def ready(address: str) -> None:
                 printer.ready(address)
-                if console and has_console_extra():
+                if console and not missing_module("console"):
                     serving = serve_dev_console(address, 0 if port == 0 else DEFAULT_PORT)
                     tasks.append(asyncio.create_task(serving, name="development console"))
 
@@ -143,18 +146,3 @@ def dev_ledger(*, keep: bool, url: str) -> Generator[DevLedger]:
             # Participants remember keys per ledger name, and the next run may reuse saga ids.
             name = f"dev-{uuid4().hex[:12]}"
             yield DevLedger(f"sqlite:///{folder}/ledger.db", "temporary ledger (--keep saves it)", name)
-
-
-@contextmanager
-def coordinator_extra() -> Generator[None]:
-    """Report a missing dependency of the coordinator as a `CommandError`."""
-    try:
-        for module in ("sqlalchemy", "structlog"):  # the coordinator would import them only later
-            import_module(module)
-        yield
-    except ModuleNotFoundError as error:
-        missing = (error.name or "").split(".")[0]
-        if missing in ("amends", "amends_coordinator"):
-            raise
-        advice = "Add the extra to your install command: amends[coordinator]"
-        raise CommandError(f"This command needs the coordinator extra (no module {missing}). {advice}") from error
