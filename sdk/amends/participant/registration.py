@@ -23,6 +23,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from amends._connection.channel import AnyCredentials, Backoff, is_local, open_channel, require_response, uses_tls
 from amends._connection.failover import FailoverChannel
+from amends._connection.handshake import require_current_node
 from amends._connection.patched_runtimes import refuse_green_threads
 from amends._connection.poller import hide_spurious_wakeups
 from amends._definition.payloads.declarations import payload_classes
@@ -40,6 +41,7 @@ from amends.participant._wire import CHECKED_SUFFIX, error_reason
 from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 T = TypeVar("T")
 
@@ -54,7 +56,8 @@ RECONNECT_RENEWAL_S = 0.5
 ADVICE = {
     grpc.StatusCode.UNAUTHENTICATED: "pass valid credentials=; ",
     grpc.StatusCode.UNAVAILABLE: "start a coordinator there (`amends dev`) or correct coordinator=; ",
-    grpc.StatusCode.UNIMPLEMENTED: "check that coordinator= is an amends coordinator, or a proxy that routes to one; ",
+    grpc.StatusCode.UNIMPLEMENTED: "check that coordinator= is an amends coordinator, or a proxy that routes to one, "
+    "and upgrade every node to this release of amends before its workers; ",
 }
 DEPLOYED_ADVICE = ADVICE | {grpc.StatusCode.UNAVAILABLE: "check coordinator=, the nodes and their ledger; "}
 """For several addresses or a remote one, where `amends dev` is no remedy."""
@@ -269,6 +272,7 @@ class Registration:
             coordinator, lambda address, options: open_channel(address, credentials, options)
         )
         self._registry = RegistryServiceStub(self._channel.for_stubs())
+        self._sagas = SagaServiceStub(self._channel.for_stubs())
         self._disconnected = asyncio.Event()
         self._last_code: grpc.StatusCode | None = None
         self._warned: set[tuple[grpc.StatusCode, str]] = set()  # since the last success; nodes can fail differently
@@ -319,6 +323,8 @@ class Registration:
         while True:
             self._disconnected.clear()
             try:
+                if self._last_code is not grpc.StatusCode.OK:  # After an error, another node may answer.
+                    await require_current_node(self._sagas, CALL_TIMEOUT_S)
                 response = require_response(
                     await self._registry.RegisterParticipant(self._request, timeout=CALL_TIMEOUT_S)
                 )

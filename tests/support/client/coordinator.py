@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
+from amends._shared.release import RELEASE
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceServicer, add_StartServiceServicer_to_server
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api
@@ -52,6 +53,7 @@ class FakeCoordinator(SagaServiceServicer):
         self.registered: set[str] = set()
         self.waiting = asyncio.Event()
         self.watching = 0
+        self.release = RELEASE
         self._moved = asyncio.Condition()
 
     def methods(self) -> list[str]:
@@ -62,6 +64,9 @@ class FakeCoordinator(SagaServiceServicer):
         async with self._moved:
             self.sagas[saga.saga_id] = saga
             self._moved.notify_all()
+
+    async def GetRelease(self, request, context):
+        return api.GetReleaseResponse(release=self.release)
 
     async def RegisterSagaDefinition(
         self, request: api.RegisterSagaDefinitionRequest, context: Context

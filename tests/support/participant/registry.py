@@ -21,6 +21,8 @@ from amends.v1.registry_service_pb2 import (
     RegisterParticipantResponse,
 )
 from amends.v1.registry_service_pb2_grpc import RegistryServiceServicer, add_RegistryServiceServicer_to_server
+from amends.v1.saga_service_pb2_grpc import add_SagaServiceServicer_to_server
+from tests.support.client.coordinator import FakeCoordinator
 
 LONG = timedelta(seconds=30)
 
@@ -82,6 +84,7 @@ async def serving_registry(registry: Registry, *, port: int = 0) -> AsyncGenerat
     """Serve the registry and yield its port."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     add_RegistryServiceServicer_to_server(registry, server)
+    add_SagaServiceServicer_to_server(FakeCoordinator(), server)  # It answers the handshake.
     bound = server.add_insecure_port(f"127.0.0.1:{port}")
     await server.start()
     try:

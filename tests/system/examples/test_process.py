@@ -24,6 +24,8 @@ from amends.v1.registry_service_pb2 import (
     RegisterParticipantResponse,
 )
 from amends.v1.registry_service_pb2_grpc import RegistryServiceServicer, add_RegistryServiceServicer_to_server
+from amends.v1.saga_service_pb2_grpc import add_SagaServiceServicer_to_server
+from tests.support.client.coordinator import FakeCoordinator
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
 from tests.support.participant.serving import as_step
@@ -75,6 +77,7 @@ async def registry() -> AsyncGenerator[tuple[Registry, str]]:
     servicer = Registry()
     server = grpc.aio.server()
     add_RegistryServiceServicer_to_server(servicer, server)
+    add_SagaServiceServicer_to_server(FakeCoordinator(), server)  # It answers the handshake.
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
