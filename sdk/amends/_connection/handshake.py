@@ -20,7 +20,7 @@ UPGRADE_NODES = (
 
 
 async def require_current_node(sagas: SagaServiceStub, timeout_s: float) -> None:
-    """Ask a node for its release. Raises `AioRpcError`, with `UNIMPLEMENTED` if that release is older than the SDK's."""
+    """Ask a node for its release. Raises `AioRpcError`, with `UNIMPLEMENTED` if it is older than the SDK's."""
     node = require_response(await sagas.GetRelease(GetReleaseRequest(caller=RELEASE), timeout=timeout_s)).release
     if (node.major, node.minor) < (RELEASE.major, RELEASE.minor):
         details = f"it has release {node.major}.{node.minor}, and this SDK has {RELEASE.major}.{RELEASE.minor}"

@@ -65,7 +65,7 @@ def unproven_title(steps: Sequence[str]) -> str:
 
 
 def assumptions(saga: Saga) -> list[tuple[str, str]]:
-    """Return a title and a text for each assumption. An older coordinator says only that there is one."""
+    """Return a title and a text for each assumption. A saga that an early release stored has only the mark."""
     if saga.unproven and not saga.assumptions:
         return [("unproven", _UNRECORDED)]
     return [(unproven_title(assumption.steps), assumption.description) for assumption in saga.assumptions]

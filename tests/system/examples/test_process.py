@@ -25,9 +25,9 @@ from amends.v1.registry_service_pb2 import (
 )
 from amends.v1.registry_service_pb2_grpc import RegistryServiceServicer, add_RegistryServiceServicer_to_server
 from amends.v1.saga_service_pb2_grpc import add_SagaServiceServicer_to_server
-from tests.support.client.coordinator import FakeCoordinator
 from shop.inventory.v1.inventory_pb2 import ReserveRequest
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceStub
+from tests.support.client.coordinator import FakeCoordinator
 from tests.support.participant.serving import as_step
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.processes import spawn

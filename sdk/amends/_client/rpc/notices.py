@@ -182,7 +182,7 @@ class Notices:
         """Describe the saga at the end of a lock chain if it is blocked too. A log must not get a lock's value."""
         held_by_others = (lock for lock in waiter.locks if lock.holder_saga_id not in ("", waiter.saga_id))
         names = {lock.holder_saga_id: lock.name for lock in held_by_others}
-        holder_id = waiter.blocking_saga_id or next(iter(names), "")  # an older coordinator follows no chain
+        holder_id = waiter.blocking_saga_id
         if not holder_id:
             return ""
 

@@ -58,7 +58,7 @@ def _row(node: Node) -> list[Text]:
 
 
 def _print_differences(nodes: list[Node]) -> None:
-    """A node of an older release records no settings, so it differs from none."""
+    """A node that does not know a setting, as during an upgrade, differs from none."""
     rows: list[list[Text]] = []
     for variable in sorted({variable for node in nodes for variable in node.shared_settings}):
         values = {node.node_id: node.shared_settings[variable] for node in nodes if variable in node.shared_settings}
