@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from google.rpc.status_pb2 import Status
 
+from amends._shared.release import RELEASE
 from amends.v1.operator_service_pb2 import (
     ListDeadLettersRequest,
     ListDeadLettersResponse,
@@ -32,6 +33,7 @@ from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import (
     AbortSagaRequest,
     AbortSagaResponse,
+    GetReleaseResponse,
     GetSagaDefinitionRequest,
     GetSagaDefinitionResponse,
     GetSagaRequest,
@@ -85,6 +87,9 @@ class SagaApi:
                         "ListSagas": self._method(self._list, ListSagasRequest),
                         "WatchSaga": self._stream(),
                         "AbortSaga": self._method(self._abort, AbortSagaRequest),
+                        "GetRelease": grpc.unary_unary_rpc_method_handler(
+                            lambda *_: GetReleaseResponse(release=RELEASE).SerializeToString()
+                        ),
                     },
                 ),
                 grpc.method_handlers_generic_handler(
