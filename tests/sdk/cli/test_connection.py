@@ -13,6 +13,7 @@ import grpc
 import pytest
 from typer.testing import CliRunner
 
+from amends._connection.handshake import UPGRADE_NODES
 from amends._operator import connection
 from amends.cli.app import app
 from tests.sdk.cli.api import SagaApi
@@ -85,7 +86,7 @@ def test_grpc_target_syntax(api: SagaApi, runner: CliRunner) -> None:
 def test_another_grpc_service(runner: CliRunner, other_service: int) -> None:
     lines = list_at(runner, f"localhost:{other_service}")
     assert lines[0].startswith(f"the server at localhost:{other_service} is not an amends coordinator")
-    assert lines[1:] == ["Set the address with --coordinator or AMENDS_COORDINATOR."]
+    assert lines[1:] == [f"{UPGRADE_NODES} Set the address with --coordinator or AMENDS_COORDINATOR."]
 
 
 def test_http1_server(runner: CliRunner, web_server: int) -> None:

@@ -162,7 +162,7 @@ class SagaReader:
             return shown_payload(stored, definition, name) if is_loaded else None
 
         reservation.start_sending()
-        return payload_response(request, find, limit_bytes=client_limit_bytes(context, lambda: DEFAULT_LIMIT_BYTES))
+        return payload_response(request, find, limit_bytes=client_limit_bytes(context, DEFAULT_LIMIT_BYTES))
 
     async def WaitSaga(self, request: pb.WaitSagaRequest, _: Context) -> pb.WaitSagaResponse:
         checks = Checks()

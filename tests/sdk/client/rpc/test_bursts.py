@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -12,8 +13,9 @@ from google.rpc.status_pb2 import Status
 from amends._client.rpc.send_window import SendWindow
 from amends._client.rpc.transport import Timeouts, Transport
 from amends._shared import headers
+from amends._shared.release import RELEASE
 from amends.errors import CoordinatorUnavailableError
-from amends.v1.saga_service_pb2 import GetSagaRequest
+from amends.v1.saga_service_pb2 import GetReleaseResponse, GetSagaRequest
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.waiting import eventually
 
@@ -59,6 +61,7 @@ async def test_an_outage_opens_the_window_for_all_requests():
 async def scripted(*replies):
     """Yield a function that makes a call, whose attempts get these replies."""
     transport = Transport(CLOSED_ADDRESS, Timeouts(unavailable_s=0, busy_s=60))
+    transport.sagas.GetRelease = AsyncMock(return_value=GetReleaseResponse(release=RELEASE))
     left = iter(replies)
 
     async def rpc(request, **options):
