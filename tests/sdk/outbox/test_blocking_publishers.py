@@ -16,7 +16,7 @@ async def database(request, tmp_path):
         yield database
 
 
-@pytest.mark.parametrize("form", ["blocking", "coroutine", "task", "future"])
+@pytest.mark.parametrize("form", ["blocking", "coroutine", "future"])
 async def test_plain_publish_repeats_only_the_event_that_failed(database, form):
     attempts = []
 
@@ -28,7 +28,6 @@ async def test_plain_publish_repeats_only_the_event_that_failed(database, form):
     forms = {
         "blocking": send,
         "coroutine": lambda event: asyncio.to_thread(send, event),
-        "task": lambda event: asyncio.get_running_loop().run_in_executor(pool, send, event),
         "future": lambda event: pool.submit(send, event),
     }
     await database.publish("order", "placed", "paid")
@@ -38,6 +37,25 @@ async def test_plain_publish_repeats_only_the_event_that_failed(database, form):
             await database.until(lambda: database.written() == [], what="both events are delivered")
 
     assert texts(attempts) == ["placed", "placed", "paid"]
+
+
+async def test_plain_publish_never_runs_on_the_event_loop(database):
+    """Neither the text of its error nor an awaitable result moves it there, where it would block every other task."""
+    threads = []
+
+    def publish(_event):
+        threads.append(threading.current_thread())
+        if len(threads) == 1:
+            raise RuntimeError("no running event loop")
+        return asyncio.sleep(0)
+
+    await database.publish("order", "placed", "paid")
+
+    async with database.relay(SimpleNamespace(publish=publish), QUICK):
+        await database.until(lambda: database.written() == [], what="both events are delivered")
+
+    assert len(threads) == 3
+    assert threading.current_thread() not in threads
 
 
 async def test_blocked_publish_does_not_delay_another_key(database):

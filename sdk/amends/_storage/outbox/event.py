@@ -43,8 +43,9 @@ class Publisher(Protocol):
     """Sends events to a broker.
 
     The relay calls `publish` concurrently for different keys, and sequentially for one key. An `async def` runs on
-    the relay's event loop. A plain `def` runs in a thread pool, so it must be thread-safe. Give it a timeout of its
-    own, because the relay cannot stop a thread, and may retry the event while that call still runs.
+    the relay's event loop. A plain `def` runs in a thread pool, so it must be thread-safe and cannot use the loop.
+    Give it a timeout of its own, because the relay cannot stop a thread, and may retry the event while that call still
+    runs.
     """
 
     def publish(self, event: Event) -> Any:  # Any: None, or an awaitable

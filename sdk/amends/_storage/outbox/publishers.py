@@ -14,28 +14,20 @@ MAX_THREADS = 32
 
 
 class AsyncPublisher:
-    """Runs a plain `def publish` in a thread, until its result shows that it only wraps async code."""
+    """Runs a plain `def publish` in a thread, and waits for the future or coroutine that it may return."""
 
     def __init__(self, publisher: Publisher) -> None:
         self._publisher = publisher
-        self._returns_awaitable = False
         self._threads = ThreadPool(MAX_THREADS, thread_name_prefix="amends-publisher")
 
     async def publish(self, event: Event) -> None:
-        result = await self._call(event)
+        publish = self._publisher.publish
+        if inspect.iscoroutinefunction(publish):
+            await publish(event)
+            return
+
+        result: object = await asyncio.wrap_future(self._threads.submit(publish, event))
         if isinstance(result, Future):  # The broker has not confirmed the event yet.
             await asyncio.wrap_future(cast("Future[object]", result))
         elif inspect.isawaitable(result):
-            self._returns_awaitable = True
             await result
-
-    async def _call(self, event: Event) -> object:
-        publish = self._publisher.publish
-        if not (self._returns_awaitable or inspect.iscoroutinefunction(publish)):
-            try:
-                return await asyncio.wrap_future(self._threads.submit(publish, event))
-            except RuntimeError as error:
-                # A `def` that returns `asyncio.create_task(...)` works only on the loop. An event may be repeated.
-                if "event loop" not in str(error):
-                    raise
-        return publish(event)
