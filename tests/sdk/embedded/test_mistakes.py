@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import runpy
 import sys
 import threading
 from datetime import timedelta
@@ -66,15 +65,9 @@ async def test_bad_settings(url, settings, advice):
         await start(url, settings=settings)
 
 
-async def test_sync_form_in_a_running_loop(url):
-    with pytest.raises(EmbeddedError, match=r"async with amends\.embedded"):
-        amends.embedded_sync(url)
-
-
-async def test_sync_form_in_a_module_that_the_loop_imports(url, tmp_path):
-    """The asgi.py of a Django project under uvicorn."""
-    (tmp_path / "asgi.py").write_text("import amends\nclient = amends.embedded_sync(url, services=services)")
-    with runpy.run_path(str(tmp_path / "asgi.py"), {"url": url, "services": SERVICES})["client"] as client:
+async def test_sync_form_starts_in_a_running_loop(url):
+    """uvicorn imports the asgi.py of a Django project on its loop."""
+    with amends.embedded_sync(url, services=SERVICES) as client:
         assert list(client.list()) == []
 
 

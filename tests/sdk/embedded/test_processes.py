@@ -143,11 +143,21 @@ def test_django_workers_call_their_own_services_and_replace_each_other(terminal,
     assert "Traceback" not in server.finish()
 
 
-@pytest.mark.parametrize(
-    ("option", "status", "advice"), [("--preload", 1, "Drop --preload"), ("--worker-class gevent", 3, "gthread")]
-)
-def test_gunicorn_options_that_cannot_work(terminal, option, status, advice):
-    assert advice in terminal.run(f"{GUNICORN} --workers 1 {option}", status)
+def test_gunicorn_refuses_to_start_with_gevent(terminal):
+    assert "gthread" in terminal.run(f"{GUNICORN} --workers 1 --worker-class gevent", 3)
+
+
+def test_first_request_fails_with_advice_if_gunicorn_preloads(terminal, url):
+    terminal.environment["LEDGER_URL"] = url
+    server = terminal.start(f"{GUNICORN} --workers 1 --preload")
+    terminal.callback(server.process.terminate)
+    server.wait_until(lambda: "Booting worker" in server.output, "the worker")
+
+    with httpx.Client(timeout=TIMEOUT_S, trust_env=False) as http:
+        assert http.get(f"http://{terminal.address(7300)}/order").status_code == 500
+
+    server.process.terminate()
+    assert "drop gunicorn's --preload" in server.finish()
 
 
 @pytest.mark.parametrize(("options", "patched"), [("", "threading"), ("thread=False", "selectors")])
