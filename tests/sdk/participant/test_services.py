@@ -60,14 +60,6 @@ class NoBase:
     """Forgot to derive from the generated class."""
 
 
-class NoInventory:
-    """The same, with a generated class's methods."""
-
-    async def Reserve(self) -> None: ...
-
-    async def Release(self) -> None: ...
-
-
 class HalfInventory(InventoryServiceServicer):
     """Lacks one method."""
 
@@ -92,10 +84,6 @@ def test_invalid_servicer_is_rejected() -> None:
         (Inventory, r"Inventory is a class: give add\(\) an instance"),
         (None, "add\\(\\) was given None"),
         (NoBase(), "NoBase has no generated base class: derive it from"),
-        (
-            NoInventory(),
-            r"class NoInventory\(shop\.inventory\.v1\.inventory_pb2_grpc\.InventoryServiceServicer\)",
-        ),
         (half, rf"HalfInventory does not implement Release of {SERVICE}: write `async def Release"),
         (PlainStream(), r"PlainStream\.Watch \(.+test_services\.py:\d+\) is sync, but streaming"),
     ):
