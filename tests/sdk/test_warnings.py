@@ -10,15 +10,15 @@ from amends._shared.catalogue.kinds import Level, WarningKind
 
 pytestmark = pytest.mark.unit
 
-MISTAKE = WarningKind("flask-context", Level.MISTAKE, "amends.participant", "{subject} is wrong", "")
+MISTAKE = WarningKind("step-not-run", Level.MISTAKE, "amends.participant", "{subject} is wrong", "")
 NOTICE = WarningKind("attempts-exceed-budget", Level.NOTICE, "amends.definition", "{subject} may be wrong", "")
 
 
 def test_warning_is_a_string_with_a_code_and_a_subject():
     warning = pickle.loads(pickle.dumps(MISTAKE("buy.{100%s}")))  # noqa: S301 - the test's own bytes
 
-    assert warning == "buy.{100%s} is wrong [flask-context]"
-    assert warning.code == "flask-context"
+    assert warning == "buy.{100%s} is wrong [step-not-run]"
+    assert warning.code == "step-not-run"
     assert warning.subject == "buy.{100%s}"
 
 
@@ -29,8 +29,8 @@ def test_process_logs_each_code_and_subject_once(caplog):
     emit(NOTICE("pay"))
 
     assert [(record.name, record.message) for record in caplog.records] == [
-        ("amends.participant", "hold is wrong [flask-context] (saga first)"),
-        ("amends.participant", "pay is wrong [flask-context]"),
+        ("amends.participant", "hold is wrong [step-not-run] (saga first)"),
+        ("amends.participant", "pay is wrong [step-not-run]"),
         ("amends.definition", "pay may be wrong [attempts-exceed-budget]"),
     ]
 
@@ -58,13 +58,13 @@ def test_each_rehearsal_gets_a_warning_that_the_process_has_logged():
 @pytest.mark.parametrize(
     ("accepted", "is_logged"),
     [
-        ("flask-context", False),
-        ("flask-context:buy", False),
-        ("flask-context:pay", False),
-        ("attempts-exceed-budget, flask-context: buy.pay", False),
-        ("flask-context:Pay", False),
-        ("flask-context:sell.pay", True),
-        ("flask-context:pa", True),
+        ("step-not-run", False),
+        ("step-not-run:buy", False),
+        ("step-not-run:pay", False),
+        ("attempts-exceed-budget, step-not-run: buy.pay", False),
+        ("step-not-run:Pay", False),
+        ("step-not-run:sell.pay", True),
+        ("step-not-run:pa", True),
         ("attempts-exceed-budget", True),
     ],
 )
@@ -82,10 +82,10 @@ def test_code_is_accepted_everywhere_or_at_a_name(accepted, is_logged, by_variab
 
 @pytest.mark.provokes("unknown-warning-code")
 def test_unknown_code_gets_a_suggestion_and_raises_nothing(accept_warnings, caplog):
-    accept_warnings("flask_contxt:pay")
+    accept_warnings("step_nt_run:pay")
 
-    assert "no warning has the code 'flask_contxt'" in caplog.text
-    assert "Did you mean 'flask-context'?" in caplog.text
+    assert "no warning has the code 'step_nt_run'" in caplog.text
+    assert "Did you mean 'step-not-run'?" in caplog.text
 
 
 @pytest.mark.provokes("unknown-warning-code")
@@ -96,7 +96,7 @@ def test_unknown_code_without_a_similar_one_cites_the_list(accept_warnings, capl
 
 
 @pytest.mark.provokes("unknown-warning-code")
-@pytest.mark.parametrize("first", ["flask-context", "flask-context:pay"])
+@pytest.mark.parametrize("first", ["step-not-run", "step-not-run:pay"])
 @pytest.mark.parametrize("separator", [" ", ";", "; ", "|", ":", "\n"])
 def test_wrong_separator_in_the_variable_is_named(first, separator, monkeypatch, caplog):
     monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", f"{first}{separator}http-202")
@@ -107,7 +107,7 @@ def test_wrong_separator_in_the_variable_is_named(first, separator, monkeypatch,
 
 
 def test_right_separators_get_no_notice(monkeypatch, caplog):
-    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "http-202 , flask-context: shop.Till/Pay,")
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "http-202 , step-not-run: shop.Till/Pay,")
 
     emit(MISTAKE("shop.Till/Pay"))
 
