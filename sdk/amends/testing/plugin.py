@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import pytest
 
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.rehearsals import IGNORED_MARK_ARGUMENT
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
 
 if TYPE_CHECKING:
@@ -88,7 +86,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
     selections: dict[AnyMatrix, Selection] = {}
     for mark in marks:  # The closest comes first.
-        _warn_of_ignored(mark, metafunc)
         for matrix in _matrices_of(mark, test):
             selections.setdefault(matrix, _selection_of(mark, test))
 
@@ -152,21 +149,11 @@ def _named_cases(matrices: Iterable[AnyMatrix], names: set[str], seed: int, *, p
                 yield MatrixCase(matrix, case, seed=seed, unmet=pytest.skip)
 
 
-def _warn_of_ignored(mark: pytest.Mark, metafunc: pytest.Metafunc) -> None:
-    """Name the arguments that have no effect. They leave out no case, and released versions accepted them."""
-    ignored = [repr(argument) for argument in mark.args if isinstance(argument, int)]
-    ignored += [f"{keyword}=" for keyword in mark.kwargs if keyword not in ("sample", "every")]
-    if ignored:
-        warning = IGNORED_MARK_ARGUMENT(metafunc.definition.name, mark=MARK, arguments=", ".join(ignored))
-        emit(warning, log=lambda text: metafunc.definition.warn(pytest.PytestWarning(text)), repeat=True)
-
-
 def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
     from amends.testing._matrix.matrix import is_matrix
 
     matrices = [argument for argument in mark.args if is_matrix(argument)]
-    others = [argument for argument in mark.args if not (is_matrix(argument) or isinstance(argument, int))]
-    if not matrices or others:
+    if not matrices or len(matrices) < len(mark.args):
         raise pytest.UsageError(
             f"{test}: write @pytest.mark.{MARK}(MATRIX), with a FaultMatrix in each position, got {mark.args!r}"
         )
@@ -176,7 +163,7 @@ def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
 def _selection_of(mark: pytest.Mark, test: str) -> Selection:
     from amends.testing._matrix.planning.selection import Selection
 
-    if "sample" in mark.kwargs and "every" in mark.kwargs:
+    if list(mark.kwargs) not in ([], ["sample"], ["every"]):
         raise pytest.UsageError(f"{test}: {MARK} takes either sample= or every=, got {', '.join(mark.kwargs)}")
     every: object = mark.kwargs.get("every", 1)
     if not isinstance(every, int) or every < 1:

@@ -4,7 +4,7 @@
 
 Prints progress, one report for each cause of failure, and a summary.
 Exits with 0 if all cases pass, 1 if any fails, and 2 on a usage error.
-It also exits with 1 if a matrix skips every case, unless `--case` named the cases.
+It also exits with 1 if a matrix skips every case, or one that `--case` has named.
 """
 
 from __future__ import annotations
@@ -114,8 +114,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _print(f"ran with seed {options.seed} in {time.monotonic() - begin_s:.0f} s")
     _print(f"fault_matrix: sagas={len(options.matrix)} cases={len(judged)} consistent={passed_count}")
 
-    # Earlier releases exit with 0 for a named case whose fault never fires, and scripts may rely on that.
-    proves_nothing = untested and not options.case
+    proves_nothing = untested or (options.case and len(judged) < len(jobs))
     return 1 if passed_count != len(judged) or proves_nothing else 0
 
 

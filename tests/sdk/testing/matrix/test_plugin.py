@@ -8,7 +8,6 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -471,18 +470,8 @@ def test_check_that_always_fails_is_not_blamed_on_old_data_alone(tmp_path):
     assert all("Either the saga or the check has a bug" in hint for hint in hints), output
 
 
-@pytest.mark.provokes("ignored-mark-argument")
-def test_ignored_argument_of_the_mark_is_a_pytest_warning(request):
-    mark = pytest.mark.fault_matrix(9, seed=7).mark
-
-    with pytest.warns(pytest.PytestWarning, match="fault_matrix ignores 9, seed="):
-        plugin._warn_of_ignored(mark, SimpleNamespace(definition=request.node))
-
-
-@pytest.mark.exhaustive
-def test_arguments_that_released_versions_ignored_get_a_warning(tmp_path):
-    tests = SKIPS_A_STEP.replace("sales())", "sales(), 9, seed=7)")
-    output = run_pytest(tmp_path, "--collect-only", "-q", tests=tests)
-    assert "fault_matrix ignores 9, seed=" in output
-    assert "test_money.py::test_sale[" in output
-    assert "error" not in output.splitlines()[-1]
+def test_unknown_argument_of_the_mark_is_a_usage_error():
+    with pytest.raises(pytest.UsageError, match="with a FaultMatrix in each position"):
+        plugin._matrices_of(pytest.mark.fault_matrix(sign_ups(), 9).mark, "test_order")
+    with pytest.raises(pytest.UsageError, match="takes either sample= or every=, got seed"):
+        plugin._selection_of(pytest.mark.fault_matrix(sign_ups(), seed=7).mark, "test_order")

@@ -46,13 +46,20 @@ def test_an_inconsistent_case(capsys: pytest.CaptureFixture[str]) -> None:
     assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=1 consistent=0"
 
 
-def test_untriggered_case_is_listed_as_skipped(capsys: pytest.CaptureFixture[str]) -> None:
+def test_named_case_whose_fault_never_fires_fails(capsys: pytest.CaptureFixture[str]) -> None:
     """A participant without a guard never reaches the commit hook."""
-    assert main([PLANTED, "--case", "order/reserve/action/participant-dies-before-commit"]) == 0
+    assert main([PLANTED, "--case", "order/reserve/action/participant-dies-before-commit"]) == 1
     said = capsys.readouterr().out
     assert "1 skipped because the fault was never triggered: order/reserve/action/" in said
     assert "every case was skipped, so this run proves nothing" in said
     assert said.splitlines()[-1] == "fault_matrix: sagas=1 cases=0 consistent=0"
+
+
+def test_passing_case_does_not_hide_a_named_case_that_was_skipped(capsys) -> None:
+    skipped = "order/reserve/action/participant-dies-before-commit"
+
+    assert main([PLANTED, "--case", "order/no-fault", "--case", skipped]) == 1
+    assert capsys.readouterr().out.splitlines()[-1] == "fault_matrix: sagas=1 cases=1 consistent=1"
 
 
 def test_matrix_that_skips_every_case_fails(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
