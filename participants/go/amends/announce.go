@@ -35,7 +35,8 @@ var alive = keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * tim
 // Announcement describes this process to the coordinator.
 type Announcement struct {
 	Participant string
-	// InstanceID identifies this process and changes at every start.
+	// InstanceID identifies this process and changes at every start. End it with
+	// ".checked" if a compensation has no barrier, or its rollbacks can be unproven.
 	InstanceID string
 	// Address is where the coordinator reaches this process: "10.0.0.7:7101".
 	Address string

@@ -117,7 +117,7 @@ async def test_recovered_response_is_never_a_success(body, trailers, recovered):
     assert (answer.outcome is Outcome.SUCCEEDED) == (recovered is None)
 
 
-@pytest.mark.parametrize("instances", [(), ("a",)], ids=["static", "registered"])
+@pytest.mark.parametrize("registered", [False, True], ids=["static", "registered"])
 @pytest.mark.parametrize(
     ("lacks_response", "trailers", "is_withheld"),
     [
@@ -128,12 +128,14 @@ async def test_recovered_response_is_never_a_success(body, trailers, recovered):
     ],
 )
 @pytest.mark.invariant("S4")
-async def test_compensation_without_its_response_needs_a_confirmation(lacks_response, trailers, is_withheld, instances):
+async def test_compensation_without_its_response_needs_a_confirmation(
+    lacks_response, trailers, is_withheld, registered
+):
     async def transport(*_):
         return b"", trailers
 
     call = replace(compensation(), barrier=BarrierTerms(lacks_response=lacks_response))
-    answer = await send(transport, call, timeout_s=TIMEOUT_S, ledger_name="t", limit_bytes=3, instances=instances)
+    answer = await send(transport, call, timeout_s=TIMEOUT_S, ledger_name="t", limit_bytes=3, is_registered=registered)
 
     assert answer.outcome is Outcome.SUCCEEDED
     assert answer.row_withheld is is_withheld

@@ -316,7 +316,13 @@ async def test_annotated_action_keeps_its_row_in_a_weaker_step(proxied, is_early
 
 
 async def test_healthy_undeclared_barrier_supplies_the_stored_response(proxied, is_early_release):
+    """A barrier that ignores `amends-if-unrecorded` is refused, because it looks like one that has just been added."""
     end, points = await proxied.play(undeclared(), 5, "roll back", barrier=False)
+    if is_early_release:
+        assert isinstance(end, CompensationFailed)
+        assert "not made here" in end.dead_letters[0].last_error
+        return
+
     assert type(end) is Compensated
     assert not proxied.unproven
     assert points == INITIAL_POINTS
@@ -347,7 +353,7 @@ async def test_action_at_an_instance_without_the_declared_barrier_is_not_skipped
 
 async def test_declared_barrier_without_the_row_refuses(proxied, is_early_release):
     if is_early_release:
-        pytest.skip("a released barrier cannot be told that the action happened")
+        pytest.skip("a barrier of 0.1.0 cannot be told that the action happened")
     end, _ = await proxied.play(definition(), 5, "run without the barrier")
     assert "no record" in end.dead_letters[0].last_error
 

@@ -98,9 +98,9 @@ class Scenario:
         declines: Participants may also refuse in an OK response that matches `rejected_if`.
         midway: Participants may refuse an action after part of its work, and ask for no retry.
         replays: A compensation with `may_replay` may first call its action. Only a barrier keeps that from running.
-        released: Barriers are those of the releases, which ignore `BarrierTerms` and refuse a conditional compensation.
+        ignores_terms: Barriers ignore `BarrierTerms`, and refuse a conditional compensation.
         redeploys: A deployment gives a KEY participant a barrier, or moves a barrier to an empty database.
-        unannounced: The added barrier is not declared, so the core sees only that the instance is new.
+        unannounced: The added barrier is not declared, so the core cannot see it.
         rolls: The methods declare a barrier, but an instance without it gets some calls until it leaves.
         restores: The ledger is backed up at any moment, and restored at any later one.
         old_rows: Step b, or a saga's only step, meets the rows of an earlier saga with the same id: of "another
@@ -157,7 +157,7 @@ class Scenario:
     declines: bool = False
     midway: bool = False
     replays: bool = False
-    released: bool = False
+    ignores_terms: bool = False
     redeploys: bool = False
     unannounced: bool = False
     rolls: bool = False
