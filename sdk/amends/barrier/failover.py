@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from sqlalchemy import Engine, event
+
 from amends._storage.barrier.errors import READ_ONLY_TRANSACTION, sqlstate_of
-from amends._support import engine_events
 from amends.participant.context import current_step_or_none
 
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ NEEDS_PRIMARY = {"amends_needs_primary": True}
 """The execution option that marks a statement on one of our tables."""
 
 
+@event.listens_for(Engine, "handle_error")
 def _on_error(error: ExceptionContext) -> None:
     if sqlstate_of(error.original_exception) != READ_ONLY_TRANSACTION or error.execution_context is None:
         return
@@ -30,6 +32,3 @@ def _on_error(error: ExceptionContext) -> None:
         # The step's session may have a second database. But the step may also have made a savepoint read-only, to catch
         # this error and go on, so the connection stays open until the step ends.
         error.execution_context.root_connection.connection.invalidate(soft=True)
-
-
-engine_events.listen(handle_error=_on_error)

@@ -36,7 +36,7 @@ def declare(kind, engine):
             session.execute(text("SELECT 1"))
 
     else:
-        service = Service("late.Shop", barrier=False)
+        service = Service("late.Shop", barrier=False, ignore_database_writes=True)
 
         @service.step
         def sell(order: Order) -> None:

@@ -28,13 +28,14 @@ class Held:
 async def process(service, request, instance=None):
     """Serve with empty memory. Yields a function that makes the call of one direction and returns its status."""
     message = to_message(type(request), request, "the request")
-    both = GetMessageClass(service.descriptor.methods_by_name["CompensateHold"].input_type)(action_request=message)
     server = ParticipantServer("seats", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(instance or service)
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
 
         async def call(direction, step=STEP):
-            rpc, sent = ("Hold", message) if direction == "action" else ("CompensateHold", both)
+            rpc = "Hold" if direction == "action" else "CompensateHold"
+            request_class = GetMessageClass(service.descriptor.methods_by_name[rpc].input_type)
+            sent = message if direction == "action" else request_class(action_request=message)
             try:
                 await channel.unary_unary(f"/{service.name}/{rpc}")(
                     sent.SerializeToString(), metadata=step.metadata(direction), timeout=20

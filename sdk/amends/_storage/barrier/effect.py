@@ -66,6 +66,11 @@ class EffectWork(BarrierWork):
     _started_before = False
     _action: EffectState | None = None
 
+    def enter(self, store: Store) -> None:
+        """Acquire the key and commit its row. Only then may `amends.http.send` write."""
+        super().enter(store)
+        self.call.step.state.has_started_effect = self._entered
+
     def describe(self) -> Effect:
         """Return the value of the block."""
         step = self.call.step

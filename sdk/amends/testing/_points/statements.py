@@ -7,11 +7,12 @@ The handler therefore gets its driver's own exception, and PostgreSQL aborts the
 from __future__ import annotations
 
 import re
+import sys
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from amends._storage.barrier.coverage import statement_listeners, watch_orms
+from amends._storage.barrier.coverage import statement_listeners, watch_django_connections, watch_sqlalchemy
 from amends._storage.dialects import DIALECTS
 from amends._storage.dialects.base import Dialect
 from amends._support.failure_points import Failure, Point
@@ -44,7 +45,10 @@ def reporting_statements(
 
     A statement first calls `on_shared_connection` if all sessions of its engine use one connection.
     """
-    watch_orms()
+    if "sqlalchemy.event" in sys.modules:  # The application may use it without `amends.barrier`.
+        watch_sqlalchemy()
+    watch_django_connections()
+
     statement_listeners.append(partial(_before_statement, listener, on_shared_connection))
     try:
         yield

@@ -10,7 +10,17 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
 import amends.django
-from amends import Compensated, DefinitionError, InvalidParticipantError, Retry, Saga, Service, barrier, current_step
+from amends import (
+    Compensated,
+    DefinitionError,
+    Guarantee,
+    InvalidParticipantError,
+    Retry,
+    Saga,
+    Service,
+    barrier,
+    current_step,
+)
 from amends.participant import service_handler
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
@@ -104,6 +114,26 @@ async def with_restarts(service, *directions, step=STEP):
 @pytest.mark.parametrize("undo", [skips_through_a_helper, undoes_by_key])
 async def test_compensation_gets_the_stored_response_after_a_restart(case, undo):
     assert await with_restarts(seats(case, undo, barrier=case.declared), "action", "compensation") == "OK"
+    assert [Held(7)] == UNDONE
+
+
+@pytest.mark.parametrize("is_injected", [False, True])
+async def test_barrier_behind_an_injected_function_loses_no_undo(sessions, is_injected):
+    service = Service("declared.Injected", barrier=sessions, guarantee=Guarantee.BARRIER)
+    injected = SimpleNamespace(transaction=lambda: barrier.transaction(sessions))
+
+    @service.step
+    def hold(request: Seat) -> Held:
+        with injected.transaction() if is_injected else barrier.transaction(sessions):
+            return Held(7)
+
+    @hold.compensate
+    def release(request: Seat, held: Held | None) -> None:
+        if held is not None:
+            with injected.transaction() if is_injected else barrier.transaction(sessions):
+                UNDONE.append(held)
+
+    assert await with_restarts(service, "action", "compensation") == "OK"
     assert [Held(7)] == UNDONE
 
 

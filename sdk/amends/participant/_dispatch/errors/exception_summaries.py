@@ -84,21 +84,12 @@ def _cause_text(error: BaseException) -> str:
     return text
 
 
-def frames_of(error: BaseException) -> list[traceback.FrameSummary]:
-    """Return a traceback, outermost first. `traceback.extract_tb` would also find each line's source and columns."""
-    stack = traceback.walk_tb(error.__traceback__)
-    return [
-        traceback.FrameSummary(frame.f_code.co_filename, lineno, frame.f_code.co_name, lookup_line=False)
-        for frame, lineno in stack
-    ]
-
-
 def _frames(error: BaseException) -> list[traceback.FrameSummary]:
     """Return the application's innermost frames, innermost first."""
     bug = _bug_in(error)
-    stack = frames_of(error)
+    stack = traceback.extract_tb(error.__traceback__)
     if bug is not error:
-        stack += frames_of(bug)
+        stack += traceback.extract_tb(bug.__traceback__)
 
     by_package: dict[str, list[traceback.FrameSummary]] = {}
     for frame in stack:
@@ -109,7 +100,7 @@ def _frames(error: BaseException) -> list[traceback.FrameSummary]:
             by_package.setdefault(installed[0] if installed else "", []).append(frame)
 
     # If the application is installed like its libraries, it is the package that the SDK has called.
-    frames = by_package.get("") or next(iter(by_package.values()), stack[:0])
+    frames = by_package.get("") or next(iter(by_package.values()), list[traceback.FrameSummary]())
     return frames[::-1][:FRAME_COUNT]
 
 
