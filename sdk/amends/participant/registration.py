@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import logging
-import sys
 import threading
 import uuid
 from collections.abc import Coroutine, Iterable
@@ -427,11 +425,6 @@ class Registration:
 
 def _find_service(service: str) -> ServiceDescriptor:
     arguments.check_type("each of services", service, str)
-    # A _pb2_grpc module does not import the service's own _pb2 module if all its messages are in other files.
-    for name, module in list(sys.modules.items()):
-        if name.endswith("_pb2_grpc") and hasattr(module, f"{service.rpartition('.')[2]}Servicer"):
-            with contextlib.suppress(ModuleNotFoundError):
-                importlib.import_module(name.removesuffix("_grpc"))
     try:
         return descriptor_pool.Default().FindServiceByName(service)
     except KeyError:
