@@ -54,6 +54,18 @@ _blocked: ContextVar[dict[Connection, SimpleQueue[_Held | None]]] = ContextVar("
 """The connections of the thread that is blocked on the current task, each with that thread's queue."""
 
 
+def django_databases() -> dict[str, Any]:
+    """Return Django's `DATABASES`, or none if the application has not loaded the database layer and its settings.
+
+    Steps and views may use the ORM without `amends.django`, so its app configuration cannot tell.
+    """
+    if "django.db" not in sys.modules:
+        return {}
+    from django.conf import settings
+
+    return settings.DATABASES if settings.configured else {}
+
+
 def own_connections() -> list[Connection]:
     """Return this thread's connections to the databases that have a pool, whether or not they are open."""
     if not (aliases := _pooled_aliases()):
@@ -262,9 +274,4 @@ def _open_connections() -> list[Connection]:
 
 
 def _pooled_aliases() -> list[str]:
-    if "django.db" not in sys.modules:
-        return []
-    from django.conf import settings
-
-    databases: dict[str, Any] = settings.DATABASES if settings.configured else {}
-    return [alias for alias, database in databases.items() if database.get("OPTIONS", {}).get("pool")]
+    return [alias for alias, database in django_databases().items() if database.get("OPTIONS", {}).get("pool")]
