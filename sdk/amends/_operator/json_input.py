@@ -30,8 +30,7 @@ from amends._shared.payloads.rules import holds_sensitive, value_field
 M = TypeVar("M", bound=Message)
 
 FAILED_FIELD = re.compile(r"Failed to parse (\S+) field: ")
-WITHOUT_VALUE = re.compile(r"expected .*?(?=, got |$)|unknown field.*|the value (fits|is not) [^(]*[^( ]")
-"""Matches the start of a problem, as far as it quotes nothing from the JSON."""
+_HIDDEN = "the value is invalid, and is not shown because it may be sensitive"
 
 
 def load_json(data: str | bytes, source: str) -> Json:
@@ -72,24 +71,28 @@ def parse_json(
             fill_message(value, message, pool)
         return message
     except InvalidFieldError as error:
-        path, problem = error.args
+        path = error.path
+        problem = str(error)
+        harmless = error.problem
+        quotes_value = bool(error.quote)
     except (ParseError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
         # Protobuf's parser names the failed field only in the text of its error.
         path = ".".join(_declared_names(kind, FAILED_FIELD.findall(str(error))))
         problem = FAILED_FIELD.sub("", str(error)).rstrip(". ")
         if path:
             problem = re.sub(rf" at {kind.name}\.\S+$", "", problem)
+        harmless = _HIDDEN
+        quotes_value = False
 
-    if (sensitive := _sensitive_path(kind, path, problem)) is not None:
+    if (sensitive := _sensitive_path(kind, path, quotes_value=quotes_value)) is not None:
         path = sensitive
-        harmless = WITHOUT_VALUE.match(problem)
-        problem = harmless[0] if harmless else "the value is invalid, and is not shown because it may be sensitive"
+        problem = harmless
 
     where = f"field {cut(path.lstrip('.'))} of {kind.full_name}" if path else kind.full_name
     raise CommandError(f"{source}: {where}: {cut(problem, 1_000)}.")
 
 
-def _sensitive_path(kind: Descriptor | None, path: str, problem: str) -> str | None:
+def _sensitive_path(kind: Descriptor | None, path: str, *, quotes_value: bool) -> str | None:
     """If the value at a path may hold a secret, return as much of the path as an error can show."""
     names = re.findall(r"[^.]+", re.sub(r"\[.*?\]", "", path))
     for depth, name in enumerate(names, 1):
@@ -103,7 +106,7 @@ def _sensitive_path(kind: Descriptor | None, path: str, problem: str) -> str | N
     if kind is None:
         return None
     # The path does not say which type an `Any` holds.
-    quotes_any = kind.full_name == ANY and ", got " in problem
+    quotes_any = kind.full_name == ANY and quotes_value
     return path if quotes_any or any(map(holds_sensitive, kind.fields)) else None
 
 

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_VALIDATOR_ADVICE = "Validators run only on JSON of the field's type: convert the value first, or make the field a str"
 _NUMBER_TYPES: dict[object, tuple[str, ...]] = {
     int: ("int", "float", "decimal"),
     WrittenFloat: ("float", "decimal"),
@@ -151,9 +152,10 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
             check_value(value, field, field.containing_type.file.pool, path)
             if isinstance(value, str):
                 parsed(value, rule)
-        except (InvalidFieldError, ValueError) as error:
-            advice = "Validators run only on JSON of the field's type: convert the value first, or make the field a str"
-            raise InvalidFieldError(path, f"{error.args[-1]}. {advice}") from error
+        except InvalidFieldError as error:
+            raise InvalidFieldError(path, error.problem, f"{error.quote}. {_VALIDATOR_ADVICE}") from error
+        except ValueError as error:
+            raise InvalidFieldError(path, f"{error}. {_VALIDATOR_ADVICE}") from error
     return value if field.message_type is None else proto_json(value, field.message_type, path)
 
 
@@ -185,11 +187,8 @@ def _union(value: Json, kind: Descriptor, path: str) -> Json:
     if fitting:
         raise InvalidFieldError(path, f'the value fits {" and ".join(fitting)}; write it as {{"{fitting[0]}": ...}}')
 
-    problems: list[str] = []
-    for name, error in tried.items():
-        error_path, problem = error.args
-        problems.append(f"as {name}, {error_path.lstrip('.')}: {problem}")
-    raise InvalidFieldError(path, f"the value fits no member of the union ({'; '.join(problems)})")
+    problems = [f"as {name}, {error.path.lstrip('.')}: {error}" for name, error in tried.items()]
+    raise InvalidFieldError(path, "the value fits no member of the union", f" ({'; '.join(problems)})")
 
 
 def _as_member(value: Json, member: FieldDescriptor, path: str) -> Json:

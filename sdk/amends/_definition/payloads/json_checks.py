@@ -59,7 +59,18 @@ def check_json(value: Json, kind: Descriptor, path: str) -> Json:
 
 
 class InvalidFieldError(Exception):
-    """The arguments are the field's path and the problem."""
+    """A field of the JSON is invalid.
+
+    Attributes:
+        problem: What is wrong. It quotes nothing from the JSON, so it can be shown for a sensitive field.
+        quote: The rest of the message, which may quote the JSON.
+    """
+
+    def __init__(self, path: str, problem: str, quote: str = "") -> None:
+        super().__init__(problem + quote)
+        self.path = path
+        self.problem = problem
+        self.quote = quote
 
 
 def _expect(holds: bool, expected: str, value: Json, path: str) -> None:
@@ -68,7 +79,7 @@ def _expect(holds: bool, expected: str, value: Json, path: str) -> None:
 
 
 def _unexpected(expected: str, value: Json, path: str) -> InvalidFieldError:
-    return InvalidFieldError(path, f"expected {expected}, got {cut(json.dumps(value, ensure_ascii=False), 60)}")
+    return InvalidFieldError(path, f"expected {expected}", f", got {cut(json.dumps(value, ensure_ascii=False), 60)}")
 
 
 def type_name_in(value: Json) -> str:
@@ -173,7 +184,7 @@ def _check_integer_keys(value: Json, field: FieldDescriptor, path: str) -> None:
         _check_number(key, field, path)
         first = seen.setdefault(Decimal(key), key)
         if first != key:
-            raise InvalidFieldError(f"{path}[{key}]", f"already given as {first}")
+            raise InvalidFieldError(f"{path}[{key}]", "already given", f" as {first}")
 
 
 def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> Json:

@@ -35,7 +35,7 @@ from amends.testing._matrix.planning.discovery import Recorder
 from amends.testing._matrix.planning.function_cases import FunctionCases
 from amends.testing._matrix.planning.paths import Explorer
 from amends.testing._matrix.planning.selection import LATE_DISCOVERY, LateCases, Selection
-from amends.testing._matrix.report import FaultMatrixFailure, Result, error_result, merged, stop_text
+from amends.testing._matrix.report import FaultMatrixFailure, Result, advice_for_stop, error_result, merged, stop_text
 from amends.testing._matrix.running.case_runner import CaseRunner
 from amends.testing._matrix.running.client_driven import ProgramCases, ProgramRunner, Recording, with_positions
 from amends.testing._matrix.running.concurrent import ConcurrentSagas, ConcurrentWorldMaker, Member, members_of
@@ -735,10 +735,12 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
             calls = remote_calls(rehearsal)
             await runner.run(_VirtualEnvironment(rehearsal), world)
 
+    function_advice = ""
     try:
         run(main, seed=seed)
     except (StuckError, FunctionFailedError) as error:
         runner.add_finding(stop_text(error))
+        function_advice = advice_for_stop(error)
     result = explained(runner.result(), calls, [runner.script])
     return replace(
         result,
@@ -746,6 +748,7 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
         notices=() if runner.script.injectors else tuple(notices),
         accepted_steps=tuple(sorted(runner.script.late_requests.dropped)),
         kept_steps=_kept_steps(runner.record()) if result.findings else (),
+        function_advice=function_advice,
     )
 
 

@@ -63,6 +63,7 @@ class RunFailedError(AmendsError):
         self.failure = Failure(reason=reason, message=shorten(message))
         self.__cause__ = cause
         self.bug: BaseException | None = None
+        self.is_late_rejection = False
 
     def described_with(self, details: Callable[[BaseException], str]) -> Failure:
         """Return the failure with the details of the function's own exception, if it raised one."""
@@ -112,6 +113,7 @@ def too_late(rejection: Failure, cause: BaseException) -> RunFailedError:
             message += " with `except*`, because it is in an exception group"
     error = RunFailedError(FUNCTION_RAISED, message, cause)
     error.failure.step = rejection.step
+    error.is_late_rejection = True
     return error
 
 

@@ -28,7 +28,7 @@ from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.testing._matrix.cases import COMMITTED, EITHER, NO_FAULT, AnySaga, Cases, FaultCase, InjectorFactory
 from amends.testing._matrix.checks.family import known_signals
 from amends.testing._matrix.injection.faults import COMPENSATION
-from amends.testing._matrix.report import Result, findings_of, merged, stop_text
+from amends.testing._matrix.report import Result, advice_for_stop, findings_of, merged, stop_text
 from amends.testing._matrix.running.case_runner import CaseRunner
 from amends.testing._matrix.running.client_driven import AbortBeforeCommit, ProgramRunner, Recording
 from amends.testing._matrix.running.races import Search, explore, open_world, run_scheduled
@@ -223,10 +223,12 @@ class ConcurrentSagas:
             warnings.extend(rehearsal.warnings)
             calls.extend(remote_calls(rehearsal))
 
+        function_advice = ""
         try:
             run(main, seed=seed)
         except (StuckError, FunctionFailedError) as error:
             findings.append(stop_text(error))
+            function_advice = advice_for_stop(error)
         commit_counts.append(sum(runner.record().state == COMMITTED for runner in runners))
 
         results = [(runner.saga_id, runner.result()) for runner in runners]
@@ -242,6 +244,7 @@ class ConcurrentSagas:
             met=all(result.met for _, result in results),
             warnings=(*saga_warnings, *warnings),
             notes=(ONE_WRITER,) if scheduler.uses_sqlite else (),
+            function_advice=function_advice,
         )
         return explained(joint_result, calls, [runner.script for runner in runners])
 
