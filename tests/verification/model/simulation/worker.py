@@ -53,7 +53,8 @@ class Run:
                 return RunError("FUNCTION_RAISED")
 
             waits = (*listeners, step) if step.role in DECLARED_ROLES else listeners
-            listed = Suspension(seen_count, waits)
+            early_waits = tuple(wait.name for wait in waits) if listeners else ()  # The charge ends the listeners.
+            listed = Suspension(seen_count, waits, early_waits)
             if saga.function.outcome_count == seen_count:
                 saga = await self._ask(step, listed)
             if saga is None:
