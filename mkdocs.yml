@@ -172,7 +172,6 @@ nav:
       - reference/clusters.md
       - reference/access.md
       - reference/repairs.md
-      - reference/older-releases.md
       - reference/telemetry.md
       - reference/log-events.md
       - reference/headers.md

@@ -1,7 +1,7 @@
 """Counts the signals that a wait's `until` ignores, so that its timeout can name them.
 
 The count is the only change. No time of the saga or of the intent moves, because timeouts, restores, handovers and the
-stalled filter read those times. An older node keeps the count, and does not read it.
+stalled filter read those times.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def step_span_name(saga: Saga, action: Intent) -> str:
     ending = _ENDINGS.get(action.state, "")
     signal = signal_of(action.step)
     if signal and not ending:
-        return name  # Dashboards find a signal that has come by this name, which release 0.6.0 gave it.
+        return name  # Dashboards find a signal that has come by this name.
     if saga.plan.added[action.step].role is StepRole.QUEUED_SIGNAL:
         return f"signal {signal} (never taken)"
 

@@ -121,7 +121,7 @@ func compensationKey(step *Step) string {
 	return step.SagaID + "/" + step.Name + "/" + DirectionCompensation
 }
 
-// keyReused opens a dead letter. An older coordinator ignores the reason, and takes Aborted for an unknown outcome.
+// keyReused opens a dead letter. Its code is Aborted, because the refusal is no rejection.
 func keyReused(step *Step, key string) error {
 	message := fmt.Sprintf(
 		"key %s of ledger %q was used for another request, so this %s did nothing: the saga's id has run before, or a "+

@@ -105,7 +105,7 @@ func stepOf(ctx context.Context, direction string) (*Step, error) {
 	}
 	if direction == DirectionCompensation {
 		step.ActionTarget = read.text("amends-action-target")
-		if step.ifUnrecorded != "" { // the target may then be "other", so that an older barrier skips nothing
+		if step.ifUnrecorded != "" { // the target may then be "other", for a barrier that ignores this header
 			step.ActionTarget = TargetSame
 		}
 	}

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _NOTE = " (needs a coordinator newer than 0.10.0)"
-"""An older node takes the whole text for the name of a full limit, and shows it in its log and in the saga's status."""
+"""Ends each demand. A node of 0.11.0 matches this exact text, so it cannot change."""
 _DEMAND = re.compile(rf"total_concurrency (?P<header>[ -~]*){re.escape(_NOTE)}")
 _LIMIT = re.compile(r"([^ =]+)=([1-9][0-9]*)")
 

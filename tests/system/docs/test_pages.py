@@ -106,7 +106,7 @@ def test_sdk_reference_lists_every_exported_name():
 
 
 def test_manual_lists_the_commit_of_every_release():
-    table = sections(DOCS / "reference" / "older-releases.md")["release-commits"]
+    table = sections(DOCS / "guides" / "upgrades.md")["release-commits"]
     assert re.findall(r"`(\w+)`", table) == list(reversed(RELEASES))
 
 

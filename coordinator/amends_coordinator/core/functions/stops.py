@@ -7,8 +7,8 @@ would stay, and the saga would commit without a sign of them.
 So the run names the cancelled long steps that must stop. The engine tells them to, and the function's compensations
 wait until they have stopped. Each such step is then rejected, like a call that was withdrawn.
 
-The coordinator does this waiting, and not the run. A run that waited could not replay a history of release 0.10.0, in
-which the compensation came first, and would wait in vain at a node of that release.
+The coordinator does this waiting, and not the run. A run that waited could not replay a history that 0.10.0 stored, in
+which the compensation came first.
 """
 
 from __future__ import annotations

@@ -67,8 +67,6 @@ class Links(Struct, frozen=True, kw_only=True):
         assumptions: Why the saga is unproven, as pairs of an assumption's name and a step. See
             `core.explanations.assumptions`.
         check: Set if an operator has checked the saga since its last assumption.
-
-    An older node drops the attributes that it does not know, and runs the saga by its own rules.
     """
 
     parent: Parent | None = None

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def is_wait_kind(step: pb.Step) -> bool:
-    """Whether a step is stored as `STEP_KIND_WAIT`, which an older node cannot compile and so never runs."""
+    """Whether a step is stored as `STEP_KIND_WAIT`."""
     return form_of(step) is Form.SLEEP or step.signal.single_answer or step.signal.continue_on_timeout
 
 

@@ -47,7 +47,7 @@ class Membership:
         self._round_s = 0.0
         self._silence_s: dict[tuple[NodeId, Instant | None], float] = {}
         self.is_oldest = True
-        """Whether no older node is alive. The oldest reports the metrics that describe the whole ledger."""
+        """Whether no live node started earlier. The oldest reports the metrics that describe the whole ledger."""
         self.last_round_failed = False
         self.fenced_peers: asyncio.Queue[NodeId] = asyncio.Queue()
         """The nodes that this one has fenced."""

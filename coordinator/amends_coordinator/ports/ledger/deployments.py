@@ -17,7 +17,7 @@ CODE_MISMATCH = "CODE_MISMATCH_"
 
 TYPES_ONLY = "-types"
 """Ends the `code_version` of an instance whose registration may omit methods and classes, as one in another language
-may. Only its protobuf fields are compared. An older node finds no such version, and sends it every call."""
+may. Only its protobuf fields are compared."""
 
 
 class Deployment(NamedTuple):

@@ -29,7 +29,7 @@ async def retry_after_start(outboxes: Outboxes, saga_id: str, request: Callable[
     for deliver_start in tuple(outboxes):
         try:
             await deliver_start(saga_id)
-        except Exception as error:  # noqa: BLE001 - released programs expect `SagaNotFoundError`, whatever the outbox does
+        except Exception as error:  # noqa: BLE001 - the caller gets `SagaNotFoundError`, whatever the outbox does
             problem = error
 
     # Repeat the request even if no start was found, because another relay may just have delivered and deleted it.

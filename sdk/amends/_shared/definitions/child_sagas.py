@@ -43,7 +43,7 @@ def descendants(definition: SagaDefinition) -> Iterator[SagaDefinition]:
 
 
 def needs_format_7(definition: SagaDefinition) -> bool:
-    """Whether a definition or a descendant has an option that a coordinator before 0.5.0 would ignore."""
+    """Whether a definition or a descendant has locks or a wait with `until`. Its stored policy says so."""
     return any(
         member.locks or any(step.signal.HasField("until") for step in member.steps)
         for member in (definition, *descendants(definition))
@@ -56,7 +56,7 @@ def has_function(definition: SagaDefinition) -> bool:
 
 
 def needs_format_8(definition: SagaDefinition) -> bool:
-    """Whether a definition or a descendant has an option that a coordinator before 0.6.0 cannot run."""
+    """Whether a definition or a descendant is a function or has a very long timeout. Its stored policy says so."""
     return has_function(definition) or any(
         timeout.ToMicroseconds() > LONGEST_DEFAULT_US
         for member in (definition, *descendants(definition))
@@ -65,7 +65,7 @@ def needs_format_8(definition: SagaDefinition) -> bool:
 
 
 def needs_format_9(definition: SagaDefinition) -> bool:
-    """Whether a definition or a descendant has an option that a coordinator before 0.7.0 cannot run."""
+    """Whether a definition or a descendant is a function with `on_compensated`. Its stored policy says so."""
     return any(member.function and member.on_compensated for member in (definition, *descendants(definition)))
 
 

@@ -325,7 +325,7 @@ def _judge_own(store: Store, call: BarrierCall, query: Query, row: Row | None) -
 
 
 def _key_reused(row: Row, call: BarrierCall) -> Rejected:
-    """An older coordinator ignores the reason. The code keeps it from taking the refusal for a rejection."""
+    """Return the refusal of a reused key. Its status code is not that of a rejection."""
     text = (
         f"key {row.key} of ledger {call.step.ledger!r} was used for another request ({row.method}), so this "
         f"{call.step.direction} did nothing: the saga's id has run before, or a backup was restored. Check what the "

@@ -117,9 +117,7 @@ class WatchAttemptResponse(_message.Message):
     checkpoint: _builtins.bytes
     """The latest checkpoint, of at most 768 bytes. Unset: none."""
     ending: Global___HandlerEnding.ValueType
-    """How the handler has ended. Only the trailer has it. Release 0.10.0 neither sets nor reads it, and takes the
-    attempt's status at its word.
-    """
+    """How the handler has ended. Only the trailer has it."""
     def __init__(
         self,
         *,

@@ -145,7 +145,7 @@ class Start(_message.Message):
     tracestate: _builtins.str
     """The caller's W3C `tracestate` header. Optional."""
     method: Global___Method.ValueType
-    """The method to call. Set it only if the first frame had `client_driven`, because older coordinators ignore it."""
+    """The method to call. Set it only if the first frame had `client_driven`."""
     baggage: _builtins.str
     """The caller's W3C `baggage` header. Optional, and only with a `method`."""
     descriptors: _builtins.bytes
