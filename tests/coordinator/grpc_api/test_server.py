@@ -200,6 +200,18 @@ async def test_port_in_use_is_reported(served: Served) -> None:
         server_at("127.0.0.1", served.port).bind()
 
 
+async def test_health_port_in_use_is_reported_without_advice_about_the_api_port(served: Served) -> None:
+    settings = ApiSettings(
+        host="127.0.0.1", port=0, health_port=served.port, ledger_name="x", payload_limit_bytes=1_024
+    )
+    server = ApiServer(settings)
+
+    with pytest.raises(CannotListenError, match=r"^AMENDS_HEALTH_PORT: .* is already taken; choose another port$"):
+        server.bind()
+
+    await server.stop(0)
+
+
 async def test_non_local_address_is_reported(served: Served) -> None:
     with pytest.raises(CannotListenError, match="AMENDS_HOST"):
         server_at("192.0.2.1", 0).bind()
