@@ -7,9 +7,10 @@ from typer.testing import CliRunner
 
 import amends
 from amends.cli.app import app
+from amends_coordinator.ledger.sql.schema import REVISION
 from tests.support import release
 from tests.support.processes import CHECKOUT
-from tests.support.release import PREVIOUS_RELEASE, RELEASE_FIXTURES, RELEASES, release_tree
+from tests.support.release import PREVIOUS_RELEASE, RELEASE_0_11_0, RELEASE_FIXTURES, RELEASES, release_tree
 
 pytestmark = pytest.mark.unit
 
@@ -47,6 +48,22 @@ def test_changed_code_is_compared_with_the_latest_release():
     is_unchanged = code_of(release_tree(latest)) == code_of(CHECKOUT)
 
     assert latest == PREVIOUS_RELEASE or is_unchanged, "follow the last step under 'Release' in CONTRIBUTING.md"
+
+
+def ledger_revision_of(tree):
+    schema = (tree / "coordinator/amends_coordinator/ledger/sql/schema.py").read_text("utf-8")
+    return re.search(r'^REVISION = "(\d+)"$', schema, re.MULTILINE)[1]
+
+
+@pytest.mark.slow
+def test_each_release_has_a_ledger_revision_of_its_own():
+    """`amends migrate` knows a node's release only by its revision. 0.11.0 is the last one that shares a revision."""
+    trees = [release_tree(commit) for commit in RELEASES[RELEASES.index(RELEASE_0_11_0) :]]
+    revisions = [ledger_revision_of(tree) for tree in trees]
+    if code_of(trees[-1]) != code_of(CHECKOUT):
+        revisions.append(REVISION)
+
+    assert revisions == sorted(set(revisions)), "add a ledger migration, even an empty one, for the next release"
 
 
 def test_ci_always_samples_the_previous_release():

@@ -13,7 +13,6 @@ import pytest
 from typer.testing import CliRunner
 
 import amends
-from amends._embedded.ledger_reader import is_running
 from amends.cli.app import app
 from amends_coordinator.engine.registry.code_check import CodeCheck
 from tests.sdk.embedded import till
@@ -108,13 +107,8 @@ def test_check_and_start_up_name_exactly_the_sagas_whose_client_fails(tmp_path):
 @pytest.mark.exhaustive
 def test_field_that_is_removed_with_the_upgrade_of_amends_is_not_lost(url, caplog):
     with worker(url, "currency", PYTHONPATH=python_path(release_tree(RELEASE_0_2_0))) as starts:
-        print("JPY\nEUR", file=starts, flush=True)
-        eventually_blocking(lambda: is_running(url), what="the older worker runs", bound_s=BOUND.total_seconds())
-        eventually_blocking(
-            lambda: "Payment.currency" in CliRunner().invoke(app, ["check", till.__name__, "--against", url]).stdout,
-            what="the check works beside the older worker",
-            bound_s=BOUND.total_seconds(),
-        )
+        starts.write("JPY\nEUR\n")
+    assert "Payment.currency" in CliRunner().invoke(app, ["check", till.__name__, "--against", url]).stdout
 
     with amends.embedded_sync(url, services=[till.till], settings=QUICK) as client:
         for saga_id in ("JPY", "EUR"):

@@ -1,8 +1,11 @@
-"""Provides the source trees of the releases."""
+"""Provides the source trees of the releases, and ledgers and processes for them."""
+
+from contextlib import AsyncExitStack
 
 import pytest
 
 from tests.support.release import (
+    PREVIOUS_RELEASE,
     RELEASE_0_1_0_FIRST,
     RELEASE_0_1_0_SECOND,
     RELEASE_0_2_0,
@@ -85,6 +88,12 @@ def release_0_11_0():
     return release_tree(RELEASE_0_11_0)
 
 
+@pytest.fixture(scope="session")
+def previous_release():
+    """The only release whose processes may run beside today's."""
+    return release_tree(PREVIOUS_RELEASE)
+
+
 @pytest.fixture(params=RELEASE_FIXTURES)
 def each_release(request):
     return request.getfixturevalue(request.param)
@@ -107,3 +116,16 @@ def ledger_url(request, tmp_path):
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'ledger.db'}"
     return request.getfixturevalue("postgres_database")
+
+
+@pytest.fixture
+async def running():
+    """A function that starts a `Process`, which is killed after the test."""
+    async with AsyncExitStack() as stack:
+
+        async def start(process):
+            stack.push_async_callback(process.kill)
+            await process.start()
+            return process
+
+        yield start

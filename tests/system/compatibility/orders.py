@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from decimal import Decimal
 
+import amends
 from amends import ParticipantServer, Saga, SagaClient, Service
 
 
@@ -28,7 +29,10 @@ class Order:
     tags: list[str] = field(default_factory=lambda: ["gift"])
 
 
-service = Service("versions.Orders")
+IS_0_1_0 = not hasattr(amends, "__version__")
+"""That release has no `barrier=`, and its client takes a method and a request instead of a call."""
+
+service = Service("versions.Orders") if IS_0_1_0 else Service("versions.Orders", barrier=False)
 
 
 @service.step
@@ -60,10 +64,15 @@ async def serve(address):
         await asyncio.Event().wait()
 
 
+async def call_echo(saga):
+    call = (echo, ORDER) if IS_0_1_0 else (echo(ORDER),)
+    return await saga.call("echo", *call, read_only=True)
+
+
 async def run(client):
     assert await (await client.start(QUICK, ORDER)).result() == ORDER
     async with client.open() as saga:
-        assert await saga.call("echo", echo(ORDER), read_only=True) == ORDER
+        assert await call_echo(saga) == ORDER
 
 
 async def by_name(client):
@@ -74,7 +83,7 @@ async def begin(client):
     """Leave a declared and a client-driven saga unfinished."""
     await (await client.start(SLOW, ORDER, saga_id="declared")).signal("early", Line("cup"))
     saga = await client.open(saga_id="driven", idle_timeout=HOUR).__aenter__()
-    await saga.call("echo", echo(ORDER), read_only=True)
+    await call_echo(saga)
     os._exit(0)
 
 
@@ -85,7 +94,7 @@ async def finish(client):
     await handle.signal("late", Line("pot"))
     assert await handle.result() == ORDER
     async with client.open(saga_id="driven", resume=True) as saga:
-        assert await saga.call("echo", echo(ORDER), read_only=True) == ORDER
+        assert await call_echo(saga) == ORDER
 
 
 async def main(role, address):

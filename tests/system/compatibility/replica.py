@@ -18,7 +18,7 @@ class Woke:
     pid: int = 0
 
 
-service = Service("replica.Sleeper")
+service = Service("replica.Sleeper", barrier=False)
 
 
 @service.step

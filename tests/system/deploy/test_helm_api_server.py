@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.kubernetes import api_server
 from tests.support.processes import spawn
-from tests.support.release import RELEASE_0_4_0, release_tree
+from tests.support.release import PREVIOUS_RELEASE, release_tree
 from tests.support.waiting import eventually_blocking
 from tests.system.deploy.containers import ALL_SECRETS, DEPLOY, TYPED_VALUES, find_tool
 
@@ -190,7 +190,7 @@ def test_failed_migration_job_stops_the_upgrade_until_a_retry(release):
 
 
 def test_upgrade_from_the_last_release_keeps_its_objects(release):
-    release.deploy("install", release_tree(RELEASE_0_4_0) / "deploy/helm/amends")
+    release.deploy("install", release_tree(PREVIOUS_RELEASE) / "deploy/helm/amends")
     uids = release.uids()
     release.deploy("upgrade", CHART, "--set=image.tag=next")
     assert release.uids().items() >= uids.items()

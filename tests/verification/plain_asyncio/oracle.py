@@ -96,11 +96,11 @@ def now_s():
     return asyncio.get_running_loop().time()
 
 
-def draw_without_ties(random, is_wanted=lambda _: True, draw=draw_program):
+def draw_without_ties(random, draw=draw_program):
     """Return a program that has only one correct order of events, and what it does."""
     while True:
         program = draw(random)
-        if is_wanted(program) and (expected := run(partial(PlainBackend().run, program))):
+        if expected := run(partial(PlainBackend().run, program)):
             return program, expected
 
 
@@ -172,13 +172,9 @@ class PlainSavepoint:
 
 
 class PlainBackend:
-    """A step is a shielded task. Signals and expired timers wait in one queue.
+    """A step is a shielded task. Signals and expired timers wait in one queue."""
 
-    With `holds_back=False`, no early wait yields to an attempt, and no step waits for a cancelled one.
-    """
-
-    def __init__(self, *, holds_back=True):
-        self._holds_back = holds_back
+    def __init__(self):
         self._expected = Expected()
         self._clock = Clock()
         self._steps = []
@@ -333,7 +329,7 @@ class PlainBackend:
         ending = next(self._endings(), None)
         if ending is None:
             self._begin_steps()
-        elif not (self._pivot and ending.wait.is_early and self._holds_back):
+        elif not (self._pivot and ending.wait.is_early):
             self._end(ending)
         elif not self._begin_steps() and not self._attempt_count:
             self._clock.margin_s += SUSPENSION_S
@@ -367,7 +363,7 @@ class PlainBackend:
             steps = [self._pivot]
         else:
             steps = list(takewhile(lambda step: step.node.name != "pivot", steps))
-        if self._holds_back and any(map(self._awaits_cleanup, self._steps)):
+        if any(map(self._awaits_cleanup, self._steps)):
             steps = [step for step in steps if step.node.kind in HARMLESS]
 
         for step in steps:

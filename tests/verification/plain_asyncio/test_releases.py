@@ -1,4 +1,4 @@
-"""Runs the programs under earlier releases too. A program must do in this checkout what it did there.
+"""Runs the programs under the previous release too. A program must do in this checkout what it did there.
 
 Most programs are small saga functions or declared sagas with default options. Their calls meet lost requests and
 replies, outages and lagging replicas. Some have a child saga, an abort or a coordinator crash, and some run beside a
@@ -12,9 +12,8 @@ agree on:
 * the number of `Rehearsal.warnings` and the steps that each names, but not their wording; and
 * the exit status of `amends check --strict`.
 
-A weekly test checks that the seeds of CI find four known breaks between 0.8.0 and 0.9.0. The weekly tier also runs 260
-of the programs for plain asyncio under each of 0.6.0, 0.7.0 and 0.8.0. Each must keep its outcome of 0.8.0. One that
-was right in an earlier release must keep that outcome too, or get a warning.
+Two weekly tests show that the comparisons can fail. The seeds of CI must find four known breaks between 0.8.0 and
+0.9.0, and the oracle for plain asyncio must find two known bugs of 0.7.0.
 """
 
 import ast
@@ -32,20 +31,16 @@ from amends.testing import run
 from tests.support.release import (
     CHECKOUT,
     PREVIOUS_RELEASE,
-    RELEASE_0_6_0,
     RELEASE_0_7_0,
     RELEASE_0_8_0,
     RELEASE_0_9_0,
-    RELEASE_0_10_0,
+    RELEASE_0_11_0,
     python_path,
     release_tree,
 )
 from tests.verification.plain_asyncio import rehearsed, situations
 from tests.verification.plain_asyncio.changes import Change, Comparison, Fix
 from tests.verification.plain_asyncio.comparison import (
-    INTERRUPTING,
-    OVERTAKEN,
-    WITHDRAWN,
     differences,
     outcome_differences,
 )
@@ -54,17 +49,16 @@ from tests.verification.plain_asyncio.failing_programs import (
     draw_failing_program,
     draw_parent_program,
 )
-from tests.verification.plain_asyncio.oracle import PlainBackend, draw_without_ties
-from tests.verification.plain_asyncio.programs import SAVEPOINTS, Node, Program, draw_cancelling_program, draw_program
+from tests.verification.plain_asyncio.oracle import PlainBackend
+from tests.verification.plain_asyncio.programs import Node, Program, draw_cancelling_program, draw_program
 from tests.verification.plain_asyncio.rehearsed import rehearse
 
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.virtual_time, pytest.mark.timeout(1200)]
 
-ACCEPTED_SINCE = {RELEASE_0_10_0: []}
-"""The intended differences from the latest release. `gt` lets a time, a set or a flag only decrease, and `lt` increase.
+ACCEPTED_SINCE = {RELEASE_0_11_0: []}
+"""The intended differences from the previous release. `gt` lets a time, a set or a flag only decrease, `lt` increase.
 
-Each entry is a `Fix`, which names a test in which the release's result is wrong in real state. Any other new behaviour
-must be opt-in.
+Each entry is a `Fix`, which names a test in which the release's result is wrong in real state.
 """
 
 BREAKS_OF_0_9_0 = {
@@ -83,10 +77,6 @@ DRAWS = [
 ]
 CI_SEEDS = range(160)
 WEEKLY_SEEDS = [range(start, start + 160) for start in (160, 320, 480)]
-
-COMMITS = {"0.6.0": RELEASE_0_6_0, "0.7.0": RELEASE_0_7_0, "0.8.0": RELEASE_0_8_0}
-MISSING_KINDS = {"0.6.0": {"reminder", "try_call", "race", "undo", *SAVEPOINTS}, "0.7.0": {*SAVEPOINTS}}
-"""The kinds of node that need a method or an option which the release lacks."""
 
 LOST_RACE = Node("careless_race", "race", children=(Node("call", "first", 1, outage_s=90), Node("sleep", "timer", 30)))
 PAYS_BOTH_PROVIDERS = Program(
@@ -123,7 +113,7 @@ def compare(earlier_tree, later_tree, seeds):
     [CI_SEEDS, *(pytest.param(seeds, marks=pytest.mark.exhaustive) for seeds in WEEKLY_SEEDS)],
     ids=lambda seeds: f"from-{seeds.start}",
 )
-def test_program_does_what_it_did_in_the_latest_release(seeds):
+def test_program_does_what_it_did_in_the_previous_release(seeds):
     accepted = ACCEPTED_SINCE[PREVIOUS_RELEASE]
 
     comparisons = compare(release_tree(PREVIOUS_RELEASE), CHECKOUT, seeds)
@@ -180,49 +170,6 @@ def test_seeds_of_ci_find_the_breaks_of_0_9_0():
     }
     print(seeds_by_break)  # noqa: T201 - `-s` shows the seeds
     assert all(seeds_by_break.values())
-
-
-def can_run(release, program):
-    if release not in MISSING_KINDS:
-        return True
-    return not any(node.past_pivot or node.kind in MISSING_KINDS[release] for node in program.nodes)
-
-
-def must_keep(release, program, expected, released):
-    """Whether a user could rely on what the program did in that release."""
-    if release == "0.8.0":
-        return True
-    # Release 0.7.0 waited for each cancelled step and then undid it, and that delay decides later races.
-    if release == "0.7.0" and released.result is not None and not expected.spared:
-        return True
-
-    # The oracle holds nothing back here, so that a new rule cannot excuse a changed outcome.
-    plain = run(partial(PlainBackend(holds_back=False).run, program))
-    return plain is not None and not outcome_differences(plain, released)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("release", COMMITS)
-def test_program_keeps_the_outcome_of_a_release_or_gets_a_warning(release):
-    """The rules for cancelling are those of 0.8.0, so no warning excuses a difference from that release."""
-    draws = [draw_program] * 200 + [draw_cancelling_program] * 60
-    drawn = [draw_without_ties(Random(seed), partial(can_run, release), draw) for seed, draw in enumerate(draws)]
-    tree = release_tree(COMMITS[release])
-
-    problems = {}
-    for seed, released in enumerate(rehearse_under(tree, [program for program, _ in drawn])):
-        program, expected = drawn[seed]
-        if must_keep(release, program, expected, released):
-            observed = rehearse(program)
-            is_warned = observed.result is not None and any(map(explains_a_change, observed.reports))
-            problems[seed] = [] if is_warned and release != "0.8.0" else outcome_differences(released, observed)
-
-    assert len(problems) >= 30, "too few programs were right in the release"
-    assert {seed: texts for seed, texts in problems.items() if texts} == {}
-
-
-def explains_a_change(report):
-    return any(text in report for text in (WITHDRAWN, INTERRUPTING, OVERTAKEN))
 
 
 @pytest.mark.exhaustive
