@@ -217,6 +217,10 @@ fault-matrix: $(VENV)/.ready ## Inject every fault at every call of the example 
 planted: $(VENV)/.ready ## Count the planted bugs that the fault matrix finds, and its false alarms
 	@$(RUN)/python -m tests.verification.planted --workers $(WORKERS) $(ARGS)
 
+.PHONY: documented-programs
+documented-programs: $(VENV)/.ready ## Run the previous release's documented programs on this code; ARGS=--sample runs CI's part
+	@$(RUN)/python -m tests.verification.documented_programs -n $(WORKERS) --dist worksteal $(ARGS)
+
 .PHONY: redeploy
 redeploy: $(VENV)/.ready ## Deploy everyday edits while sagas run, and check their values and the warnings
 	@$(RUN)/python -m tests.verification.redeploy $(ARGS)

@@ -1,0 +1,31 @@
+"""Runs the documented programs of the previous release on today's code. Other arguments go to pytest."""
+
+import argparse
+import shutil
+import sys
+
+from tests.support.release import CHECKOUT
+from tests.verification.documented_programs.release_copy import HERE, CheckError, apply_upgrade_steps, run_tests, unpack
+
+FOLDER = CHECKOUT / "build" / "documented-programs"
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="make documented-programs", description=__doc__, allow_abbrev=False)
+    parser.add_argument("--sample", action="store_true", help="run only the tests that CI runs, which cover every page")
+    options, arguments = parser.parse_known_args()
+    if options.sample:
+        arguments += ["-m", "not exhaustive"]
+
+    shutil.rmtree(FOLDER, ignore_errors=True)
+    FOLDER.mkdir(parents=True)
+    try:
+        unpack(FOLDER)
+        apply_upgrade_steps(FOLDER, HERE / "upgrade.patch", (CHECKOUT / "CHANGELOG.md").read_text("utf-8"))
+        return run_tests(FOLDER, arguments)
+    except CheckError as error:
+        sys.exit(f"documented-programs: {error}")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
