@@ -181,7 +181,6 @@ nav:
       - reference/test-suites.md
       - reference/adk.md
       - reference/langgraph.md
-      - reference/inference.md
   - Internals:
       - internals/design.md
       - internals/architecture.md

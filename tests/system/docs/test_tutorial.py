@@ -1,7 +1,4 @@
-"""Follows the tutorial as a reader would: saves its files, applies its diffs and runs its commands in order.
-
-The programs declare what amends must know, so they run with `amends._inference` disabled.
-"""
+"""Follows the tutorial as a reader would: saves its files, applies its diffs and runs its commands in order."""
 
 import re
 import signal

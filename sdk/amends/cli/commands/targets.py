@@ -82,7 +82,7 @@ def candidates(
 
         if services is not None:
             new_modules = [imported for key, imported in list(sys.modules.items()) if key not in loaded]
-            services += _services_in([module, *new_modules])
+            services += module_level_services([module, *new_modules])
             if not (name or any(_at_module_level(module))):
                 continue
 
@@ -92,7 +92,7 @@ def candidates(
                 yield _built(f"{place}:{attribute}", saga)
 
 
-def _services_in(modules: Sequence[ModuleType]) -> list[ServedService]:
+def module_level_services(modules: Sequence[ModuleType]) -> list[ServedService]:
     """Return the services of each `Service` and servicer class at module level, except those of gRPC and amends."""
     services: list[ServedService] = []
     for module in modules:
