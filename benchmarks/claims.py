@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, sessionmaker
 
-from amends import Committed, Compensated, Rejected, RunningSaga, Service, StepFailed, TryLater, barrier
+from amends import Committed, Compensated, Guarantee, Rejected, RunningSaga, Service, StepFailed, TryLater, barrier
 from amends.testing import FaultMatrix, Scenario
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ DAY = timedelta(days=1)
 REVIEW_ABOVE_CENTS = 100_000
 
 sessions = sessionmaker()
-insurer = Service("claims.Insurer", barrier=sessions)
+insurer = Service("claims.Insurer", barrier=sessions, guarantee=Guarantee.KEY)
 
 
 @dataclass

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from amends import (
     Committed,
+    Guarantee,
     Retry,
     RunningSaga,
     SagaClient,
@@ -35,7 +36,7 @@ SETTINGS = {"retention_s": 0}
 
 sessions = sessionmaker()
 async_sessions = async_sessionmaker()
-blocking = Service("bench.Blocking", barrier=sessions)
+blocking = Service("bench.Blocking", barrier=sessions, guarantee=Guarantee.KEY)
 asynchronous = Service("bench.Async", barrier=async_sessions)
 
 

@@ -24,7 +24,7 @@ class Texts:
     texts: list[str]
 
 
-counter = Service("limits.Counter", timeout=timedelta(minutes=1))
+counter = Service("limits.Counter", barrier=False, timeout=timedelta(minutes=1))
 
 
 @counter.step

@@ -21,7 +21,7 @@ SHORT_REPEATS = 3
 """One read takes too little CPU time for a stable result."""
 
 
-mender = Service("limits.Mender")
+mender = Service("limits.Mender", barrier=False)
 
 
 @mender.step

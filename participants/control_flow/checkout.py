@@ -41,7 +41,7 @@ def reject_order(cart: Cart, session: Session) -> None:
     record(session, "rejected orders", 1)
 
 
-@orders.step
+@orders.step(read_only=True)
 def add_up(cart: Cart) -> Money:
     return Money(sum(PRICES_CENTS[item.sku] * item.quantity for item in cart.items))
 

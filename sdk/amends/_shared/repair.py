@@ -48,7 +48,7 @@ def repair_advice(letter_id: str, reason: str, coordinator: str = "", direction:
     if advice := resolution_advice(reason, direction):
         return f"{advice}: {command('resolve', 'checked', 'RESOLUTION')}"
     retry = f"fix the cause, then run {command('retry', 'fixed')}"
-    if reason == "OUTCOME_UNKNOWN":  # The coordinator refuses a retry that is unsafe.
+    if reason == "OUTCOME_UNKNOWN":  # The coordinator refuses an unsafe retry, or the dead letter names the risk.
         return f"{retry}, or find out what happened and record it with `amends deadletter resolve`"
     return retry
 

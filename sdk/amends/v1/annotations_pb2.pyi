@@ -78,9 +78,9 @@ class _Guarantee:
 class _GuaranteeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Guarantee.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     GUARANTEE_UNSPECIFIED: _Guarantee.ValueType  # 0
-    """Never sent; an unset guarantee counts as `GUARANTEE_KEY`."""
+    """Never sent; see `StepOptions.guarantee` for the default."""
     GUARANTEE_NONE: _Guarantee.ValueType  # 1
-    """No deduplication: a retry may apply the effect twice."""
+    """No deduplication. A call that may have run is never sent again, except by an operator."""
     GUARANTEE_KEY: _Guarantee.ValueType  # 2
     """One effect per key, even after the compensation. A first attempt that arrives that late still takes effect."""
     GUARANTEE_BARRIER: _Guarantee.ValueType  # 3
@@ -90,9 +90,9 @@ class Guarantee(_Guarantee, metaclass=_GuaranteeEnumTypeWrapper):
     """How a method handles calls that carry the same idempotency key."""
 
 GUARANTEE_UNSPECIFIED: Guarantee.ValueType  # 0
-"""Never sent; an unset guarantee counts as `GUARANTEE_KEY`."""
+"""Never sent; see `StepOptions.guarantee` for the default."""
 GUARANTEE_NONE: Guarantee.ValueType  # 1
-"""No deduplication: a retry may apply the effect twice."""
+"""No deduplication. A call that may have run is never sent again, except by an operator."""
 GUARANTEE_KEY: Guarantee.ValueType  # 2
 """One effect per key, even after the compensation. A first attempt that arrives that late still takes effect."""
 GUARANTEE_BARRIER: Guarantee.ValueType  # 3
@@ -162,7 +162,9 @@ class StepOptions(_message.Message):
     this method's response type, unless that has no fields. Optional.
     """
     guarantee: Global___Guarantee.ValueType
-    """How the method handles duplicate calls. Unset: `GUARANTEE_KEY`."""
+    """How the method handles duplicate calls. Unset: `GUARANTEE_NONE`, but `GUARANTEE_KEY` if the method is called as a
+    read, or if the Python SDK has derived it from a function.
+    """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s, or 1 h with a `heartbeat`."""

@@ -76,26 +76,6 @@ def test_retries_reuse_the_intent_and_key() -> None:
 
 
 @pytest.mark.invariant("S4")
-def test_retry_without_a_guarantee_is_unproven() -> None:
-    play(
-        saga_of(step("reserve", guarantee=Guarantee.NONE)),
-        """
-        start
-          call reserve action #1
-        reserve UNKNOWN
-          reserve action waits until 2s
-        wake
-          unproven: APPLIED_ONCE of reserve
-          call reserve action #2
-        reserve OK
-          reserve action SUCCEEDED
-          point of no return passed
-          saga COMMITTED
-        """,
-    )
-
-
-@pytest.mark.invariant("S4")
 def test_retry_of_an_unsent_or_refused_call_stays_proven() -> None:
     saga = play(
         saga_of(retriable("capture", guarantee=Guarantee.NONE)),

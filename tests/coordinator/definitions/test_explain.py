@@ -12,6 +12,7 @@ pytestmark = pytest.mark.unit
 HEAD = f'name: "trip" input_type: "{PACKAGE}.Trip"'
 OF_HOLD = 'request { bindings { target: "hold_id" step_response { step: "hold" path: "hold_id" } } }'
 BARRIER = "guarantee: GUARANTEE_BARRIER"
+KEY = "guarantee: GUARANTEE_KEY"
 NONE = "guarantee: GUARANTEE_NONE"
 
 
@@ -27,10 +28,11 @@ def shown(step: str, *, beside: str = "") -> tuple[Explanation, StepExplanation]
 
 BOOK = f'name: "book" action {call("Book")}'
 HOLD = f'name: "hold" action {call("Hold")} compensation {call("Free", OF_HOLD)}'
-PAY = f'name: "pay" action {call("Pay")}'
-CLOSE = f"{PAY} compensation {call('Close')}"
+UNDECLARED = f'name: "pay" action {call("Pay")}'
+PAY = f'name: "pay" action {call("Pay", KEY)}'
+CLOSE = f"{PAY} compensation {call('Close', KEY)}"
 PIVOT, READ_ONLY, RETRIABLE = (f"{PAY} kind: STEP_KIND_{kind}" for kind in ("PIVOT", "READ_ONLY", "RETRIABLE"))
-BRIEF = f'name: "pay" kind: STEP_KIND_RETRIABLE action {call("Pay", "idempotency_window { seconds: 600 }")}'
+BRIEF = f'name: "pay" kind: STEP_KIND_RETRIABLE action {call("Pay", KEY, "idempotency_window { seconds: 600 }")}'
 
 REPEATED = "retried with the same key for 30 s"
 PATIENTLY = "retried with the same key for 1 h"
@@ -43,6 +45,7 @@ UNDONE = f"else undone as if it had happened, {BACK}"
 PARKED = f"else parked for an operator, {BACK}: Cancel needs the missing response"
 STAYS = "else parked for an operator; the saga stays RUNNING"
 WEAKER = "its compensation Cancel and its lookup FindBooking are weaker"
+NOT_SAFE = "not retried, because it is not declared safe to repeat"
 STANDS = "; an action that arrives after its compensation still takes effect"
 
 
@@ -68,9 +71,13 @@ STANDS = "; an action that arrives after its compensation still takes effect"
         (PIVOT, [REPEATED, "else parked for an operator; the saga stays RUNNING"]),
         (READ_ONLY, [REPEATED, f"else it counts as rejected, {BACK}: there is nothing to undo"]),
         (RETRIABLE, [PATIENTLY, STAYS]),
+        (f"{UNDECLARED} kind: STEP_KIND_PIVOT", [NOT_SAFE, STAYS]),
         (BRIEF, [f"{PATIENTLY}, at most 600 s after the first call", STAYS]),
     ],
-    ids=["undoable", "response", "settled", "barrier", "both", "park", "pivot", "read-only", "retriable", "window"],
+    ids=[
+        *("undoable", "response", "settled", "barrier", "both", "park", "pivot", "read-only", "retriable"),
+        *("undeclared", "window"),
+    ],
 )
 def test_unknown_outcome_text(step: str, sentences: list[str]) -> None:
     assert list(shown(step)[1].when_unknown) == sentences
@@ -85,10 +92,10 @@ def test_read_only_step_after_the_pivot_is_retriable() -> None:
     ("step", "key"),
     [
         (CLOSE, f"KEY: once per key{STANDS}"),
-        (f"{CLOSE} {NONE}", f"NONE: a retry may apply the effect twice{STANDS}"),
+        (f"{UNDECLARED} compensation {call('Close')}", f"NONE: no deduplication{STANDS}"),
         (HOLD, "BARRIER: once per key, remembered for 1 h; an action that arrives after its compensation is rejected"),
         (
-            BOOK,
+            f"{BOOK} compensation {call('Cancel', KEY)}",
             f"KEY: once per key{STANDS} (BARRIER for the action alone: {WEAKER})",
         ),
         (PIVOT, "KEY: once per key"),
@@ -96,7 +103,7 @@ def test_read_only_step_after_the_pivot_is_retriable() -> None:
     ids=["key", "none", "barrier", "weaker", "no undo"],
 )
 def test_guarantee_text(step: str, key: str) -> None:
-    assert shown(step)[1].key.partition(". Deduplication")[0] == key
+    assert shown(step)[1].key == key
 
 
 @pytest.mark.parametrize(
@@ -104,18 +111,10 @@ def test_guarantee_text(step: str, key: str) -> None:
     [
         (CLOSE, {}),
         (HOLD, {}),
-        (f"{PIVOT} {BARRIER}", {}),
+        (f"{UNDECLARED} kind: STEP_KIND_PIVOT {BARRIER}", {}),
         (PIVOT, {"steps[0].guarantee": "Pay has neither a barrier nor"}),
-        pytest.param(
-            f"{CLOSE} {NONE}",
-            {"steps[0].guarantee": "Pay does not deduplicate"},
-            marks=pytest.mark.provokes("no-deduplication"),
-        ),
-        (f"{PAY} compensation {call('Close', NONE)}", {"steps[0].guarantee": "Close does not deduplicate"}),
-        (f"{READ_ONLY} {NONE}", {}),
-        (f"{BOOK} kind: STEP_KIND_PIVOT {NONE} at_most_once: true", {}),
-        (f"{BOOK} kind: STEP_KIND_PIVOT {NONE}", {"steps[0].guarantee": "Book does not deduplicate"}),
-        (f"{CLOSE} {NONE} at_most_once: true", {"steps[0].guarantee": "Close does not deduplicate"}),
+        (f"{UNDECLARED} compensation {call('Close')} {NONE}", {}),
+        (f"{BOOK} kind: STEP_KIND_PIVOT {NONE}", {}),
         pytest.param(
             BOOK,
             {"steps[0].compensation": "if Book does not respond, an operator must resolve it"},

@@ -136,19 +136,22 @@ def test_poll_that_ignores_the_error_of_an_operation_warns():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "options", "assumed"),
+    ("arguments", "options", "is_named"),
     [
-        ({}, "", True),
+        pytest.param({}, "", True, marks=pytest.mark.provokes("undeclared-guarantee")),
         ({"guarantee": Guarantee.KEY}, "", False),
+        ({"guarantee": Guarantee.NONE}, "", False),
         ({"at_most_once": True}, "", False),
         ({}, "option (amends.v1.step).guarantee = GUARANTEE_KEY;", False),
+        ({}, "option (amends.v1.step).guarantee = GUARANTEE_NONE;", False),
     ],
 )
-def test_undeclared_deduplication_is_reported(arguments, options, assumed):
+def test_method_without_a_guarantee_is_named(arguments, options, is_named):
     saga, create, _ = builder("", "", options=options)
     saga.pivot("a", create(), **arguments)
-    for text in ("Deduplication is assumed for Create", "guarantee=Guarantee.KEY", "at_most_once"):
-        assert (text in explained(saga).steps[0].key) == assumed
+
+    warnings = explain(resolve(saga.definition()), written=saga.definition()).warnings
+    assert any("Create declares no guarantee" in warning.description for warning in warnings) == is_named
 
 
 def test_literal_without_a_json_form_is_explained():

@@ -60,8 +60,8 @@ def test_defaults_by_kind_and_direction() -> None:
     assert tell.action.retry == PATIENT
     assert book.action.timeout_us == 2_000_000
     assert pay.action.timeout_us == 5_000_000
-    assert book.guarantee == Guarantee.KEY, "Cancel and FindBooking promise no more"
-    assert pay.guarantee == Guarantee.KEY
+    assert book.guarantee == Guarantee.NONE, "Cancel promises no more"
+    assert pay.guarantee == Guarantee.NONE
     assert book.compensation is not None
     assert book.lookup is not None
     assert book.compensation.method == f"{SERVICE}/Cancel"

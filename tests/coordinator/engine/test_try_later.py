@@ -25,8 +25,8 @@ def now_s():
     return asyncio.get_running_loop().time()
 
 
-stock = Service("later.Stock")
-bank = Service("later.Bank")
+stock = Service("later.Stock", barrier=False)
+bank = Service("later.Bank", barrier=False)
 refunds_s = []
 
 

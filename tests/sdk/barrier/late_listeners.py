@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import httpx
 
-from amends import Committed, Saga, Service, embedded_sync
+from amends import Committed, Guarantee, Saga, Service, embedded_sync
 from amends.http import send
 
 # isort: split
@@ -29,7 +29,7 @@ def declare(kind, engine):
         from amends import barrier
 
         barrier.TABLES.create_all(engine)
-        service = Service("late.Shop", barrier=sessionmaker(engine))
+        service = Service("late.Shop", barrier=sessionmaker(engine), guarantee=Guarantee.KEY)
 
         @service.transaction
         def sell(order: Order, session: Session) -> None:

@@ -29,10 +29,10 @@ Close = method(Lodging.Close, CloseRequest, CloseResponse)
 trip = Saga("trip", input=Trip, timeout=timedelta(minutes=2))
 i = trip.input
 """
-ASSUMED = (
-    "Deduplication is assumed for Pay: at a static participant (one that does not register itself), a retry after an"
-    " unknown outcome marks the saga unproven. For such a participant, declare it with"
-    " guarantee=Guarantee.KEY on the step or option (amends.v1.step).guarantee on the method"
+UNDECLARED = (
+    "on_compensated[0].action.guarantee (step sorry): Pay declares no guarantee, so it is not sent again after an"
+    " attempt that may have run; declare GUARANTEE_KEY if it has one effect per idempotency key, and otherwise"
+    " GUARANTEE_NONE [undeclared-guarantee]"
 )
 UNSEALED = (
     "steps[1].guarantee (step pay): Pay has neither a barrier nor a lookup, so an operator must resolve"
@@ -73,7 +73,7 @@ trip.on_compensated("sorry", Pay(booking_id=trip.id), participant="desk")
     assert (
         done.stdout
         == f"""\
-trip: fine, version {version}, 1 warning  (trips.py:trip)
+trip: fine, version {version}, 2 warnings  (trips.py:trip)
   takes definitions_test.v1.Trip; must end in 120 s, else rolls back or, past its point of no return, calls an operator
   hold, compensatable, at once
     action       definitions_test.v1.LodgingService/Hold
@@ -94,7 +94,7 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
                    key_uuid = "fixed"
     undo         none
     lookup       none
-    key          KEY: once per key
+    key          NONE: no deduplication
     served by    the one that serves definitions_test.v1.LodgingService
     if unknown   not retried (at_most_once)
                  else parked for an operator; the saga stays RUNNING
@@ -103,13 +103,14 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
                    booking_id = saga.id
     undo         none
     lookup       none
-    key          KEY: once per key. {ASSUMED}
+    key          NONE: no deduplication
     served by    desk
-    if unknown   retried with the same key for 1 h
+    if unknown   not retried, because it is not declared safe to repeat
                  else parked for an operator; the saga stays COMPENSATED
 
-trip: fine, version {version}, 1 warning  (trips.py:trip)
+trip: fine, version {version}, 2 warnings  (trips.py:trip)
   warning: {UNSEALED}
+  warning: {UNDECLARED}
 
 """
     )
@@ -117,7 +118,7 @@ trip: fine, version {version}, 1 warning  (trips.py:trip)
 
 def test_findings_of_all_sagas_come_last(folder: Path, runner: CliRunner) -> None:
     (folder / "bad.py").write_text(HEAD + 'trip.step("book", Book(guest=i.guest)).compensated_by(Free())\n')
-    (folder / "warned.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
+    (folder / "warned.py").write_text(HEAD + 'trip.pivot("pay", Pay(), guarantee=Guarantee.KEY)\n')
     (folder / "safe.py").write_text(HEAD + 'trip.pivot("pay", Pay(), guarantee=Guarantee.BARRIER)\n')
     lines = [line for line in check(runner, "bad.py", "warned.py", "safe.py").stdout.splitlines() if line]
     warned, warning, bad, fault = lines[-4:]
@@ -364,5 +365,7 @@ def test_json_report(folder: Path, runner: CliRunner) -> None:
 
     (good,) = json.loads(check(runner, definition_file(folder, carries_types=True), "--json").stdout)["definitions"]
     assert good["faults"] == []
-    assert [each["step"] for each in good["warnings"]] == ["book", "pay"]
+    undeclared = [each["path"] for each in good["warnings"] if each["code"] == "undeclared-guarantee"]
+    assert undeclared == ["steps[0].compensation.guarantee", "steps[1].action.guarantee", "steps[2].action.guarantee"]
+    assert [each["step"] for each in good["warnings"] if each["path"] not in undeclared] == ["book", "pay"]
     assert [each["kind"] for each in good["steps"]] == ["COMPENSATABLE", "PIVOT", "RETRIABLE"]

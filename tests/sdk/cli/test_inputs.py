@@ -60,7 +60,7 @@ class Note:
     text: str
 
 
-service = amends.Service("inputs.Payments")
+service = amends.Service("inputs.Payments", barrier=False)
 
 
 @service.step

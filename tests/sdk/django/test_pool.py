@@ -38,7 +38,8 @@ class Shop:
     def __init__(self, alias):
         self.alias = alias
         self.runs = Counter()
-        self.service = Service("pool.Shop", timeout=timedelta(seconds=20))  # a loaded machine must cause no retry
+        # A loaded machine must cause no retry.
+        self.service = Service("pool.Shop", barrier=False, timeout=timedelta(seconds=20))
         self.client = self.sync = None
         self._everyone = threading.Barrier(POOL_SIZE, timeout=BOUND_S)
 

@@ -48,7 +48,7 @@ def add_step(name, request, response):
     step.__name__ = name
     step.__qualname__ = name
     step.__annotations__ = {"_": request, "return": response}
-    services.append(service := amends.Service(f"edits.{name}.Desk"))
+    services.append(service := amends.Service(f"edits.{name}.Desk", barrier=False))
     globals()[f"{name}_service"] = service  # `amends check` finds the services at module level
     return service.step(step)
 

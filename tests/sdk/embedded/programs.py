@@ -66,7 +66,7 @@ def fork_and_hang(url):
 
 def interrupt(url):
     """Get Ctrl-C during a sync step, and end without closing the client."""
-    service = amends.Service("embedded.Interrupted")
+    service = amends.Service("embedded.Interrupted", barrier=False)
 
     @service.step
     def linger(order: Order) -> None:
@@ -86,7 +86,7 @@ def interrupt(url):
 
 def interrupt_stuck_step(url, form):
     """Get Ctrl-C during a step that never returns."""
-    service = amends.Service("embedded.Stuck")
+    service = amends.Service("embedded.Stuck", barrier=False)
     settings = {"stop_grace_s": 0.1}
 
     def hang(order: Order) -> None:

@@ -189,7 +189,7 @@ async def test_participant_cannot_register_a_unix_address(url):
 
 @pytest.mark.slow
 async def test_shutdown_waits_for_a_handler_that_uses_the_client(url, sockets):
-    service = Service("embedded.Slow")
+    service = Service("embedded.Slow", barrier=False)
     entered = asyncio.Event()
     finish = asyncio.Event()
 
@@ -218,7 +218,7 @@ async def test_shutdown_waits_for_a_handler_that_uses_the_client(url, sockets):
 
 @pytest.mark.slow
 def test_handlers_of_the_sync_form_use_the_client(url):
-    service = Service("embedded.Nested")
+    service = Service("embedded.Nested", barrier=False)
 
     @service.step
     def blocking(job: Job) -> None:

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 SUPABASE_PATH = r'"\$user", public, extensions'
 SESSION_STATE = "SELECT session_user, current_user, current_setting('search_path')"
 
-cards = Service("identity.Cards")
+cards = Service("identity.Cards", barrier=False)
 
 
 @cards.step

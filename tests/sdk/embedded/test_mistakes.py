@@ -208,7 +208,7 @@ def test_otlp_endpoint_turns_on_no_other_exporter(url, monkeypatch):
 
 
 async def test_async_handler_that_awaits_after_it_blocks_is_named_at_its_retry(url, caplog):
-    service = amends.Service("mistakes.BlockingTwice")
+    service = amends.Service("mistakes.BlockingTwice", barrier=False)
 
     @service.step
     async def stall(order: Order) -> None:
@@ -224,7 +224,7 @@ async def test_async_handler_that_awaits_after_it_blocks_is_named_at_its_retry(u
 
 
 async def test_async_handler_that_is_always_late_is_named_once(url, caplog):
-    service = amends.Service("mistakes.Starved")
+    service = amends.Service("mistakes.Starved", barrier=False)
     attempts = []
 
     @service.step
@@ -244,7 +244,7 @@ async def test_async_handler_that_is_always_late_is_named_once(url, caplog):
 
 @pytest.mark.provokes("handler-timeout")
 async def test_async_handler_that_blocks_the_loop_is_named(url, caplog):
-    service = amends.Service("mistakes.Blocking")
+    service = amends.Service("mistakes.Blocking", barrier=False)
     attempts = []
 
     @service.step

@@ -24,7 +24,7 @@ def warnings(caplog, logger):
 
 
 async def test_dead_letter_is_announced_with_a_command_that_repairs_it(url, caplog):
-    service = amends.Service("embedded.Buggy")
+    service = amends.Service("embedded.Buggy", barrier=False)
     prices = {}
 
     @service.step
@@ -54,7 +54,7 @@ async def test_dead_letter_is_announced_with_a_command_that_repairs_it(url, capl
 
 
 async def test_client_driven_saga_names_its_dead_letter(url, caplog):
-    service = amends.Service("embedded.BuggyCommit")
+    service = amends.Service("embedded.BuggyCommit", barrier=False)
 
     @service.step
     def ship(order: Order) -> None:

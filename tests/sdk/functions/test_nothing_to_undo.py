@@ -13,6 +13,7 @@ from amends import (
     Compensated,
     CoordinatorError,
     DefinitionError,
+    Guarantee,
     OnUnknown,
     Rejected,
     RunningSaga,
@@ -106,7 +107,9 @@ async def test_function_may_cancel_it_and_commit(shop):
 def test_reminder_whose_reply_is_lost_is_sent_once_with_a_barrier(tmp_path, has_barrier):
     database = tmp_path / "mail.db"
     engine = create_engine(f"sqlite:///{database}", poolclass=NullPool)
-    service = Service(f"reminders.Mail{has_barrier}", barrier=has_barrier and sessionmaker(engine))
+    service = Service(
+        f"reminders.Mail{has_barrier}", barrier=has_barrier and sessionmaker(engine), guarantee=Guarantee.KEY
+    )
     sent = []
 
     def guarded(item: Item, session) -> None:

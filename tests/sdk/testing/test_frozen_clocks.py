@@ -16,7 +16,7 @@ import amends, amends.testing
 class Year:
     number: int
 
-calendar = amends.Service("frozen.Calendar")
+calendar = amends.Service("frozen.Calendar", barrier=False)
 
 @calendar.step
 def today(request: Year) -> Year:

@@ -23,7 +23,7 @@ class Moment:
     time: datetime
 
 
-calendar = Service("renewals.Calendar")
+calendar = Service("renewals.Calendar", barrier=False)
 
 
 @calendar.step

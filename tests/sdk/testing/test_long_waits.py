@@ -21,7 +21,7 @@ class Reminder:
     text: str
 
 
-mail = Service("long_waits.Mail")
+mail = Service("long_waits.Mail", barrier=False)
 
 
 @mail.step

@@ -25,7 +25,7 @@ class Chunk:
 
 
 def test_results_of_finished_threads_are_released_while_the_step_runs():
-    files = Service("memory.Files")
+    files = Service("memory.Files", barrier=False)
     alive = []
 
     @files.step

@@ -59,18 +59,24 @@ def rehearsed_warnings(body):
 
 
 def charge(undo, **options):
-    return CreateCharge(request_id="r", account="a", price=PRICE), {"compensation": undo, **options}
+    return CreateCharge(request_id="r", account="a", price=PRICE), {
+        "compensation": undo,
+        "guarantee": Guarantee.KEY,
+        **options,
+    }
 
 
 STEPS = {
     # The response has a price too, so `by_key` keeps this step from needing the response.
     "leaves out price": lambda: charge(CreateCharge(request_id="u", account="a"), by_key=True),
     "leaves out request_id": lambda: charge(CreateCharge(account="b", price=PRICE)),
-    "does not deduplicate": lambda: charge(RefundCharge, guarantee=Guarantee.NONE),
     "needs its response": lambda: charge(lambda response: RefundCharge(request_id=response.charge_id)),
     "until the saga's timeout": lambda: charge(RefundCharge, by_key=True, idempotency_window=timedelta(days=1)),
     "a saga that polls it": lambda: charge(start_operation("delete")),
-    "counts as success": lambda: (start_operation("create"), {"compensation": RefundCharge(request_id="r")}),
+    "counts as success": lambda: (
+        start_operation("create"),
+        {"compensation": RefundCharge(request_id="r"), "guarantee": Guarantee.KEY},
+    ),
 }
 
 
@@ -110,7 +116,7 @@ def test_warning_of_a_function_is_accepted_at_its_step_method_or_saga(accept_war
 @pytest.mark.parametrize(("name", "count"), [("pay", 0), ("CreateCharge", 0), ("GetCharge", 1)])
 def test_warning_of_a_declared_saga_is_accepted_at_its_step_or_method(accept_warnings, name, count):
     saga = Saga("declared", input=Empty)
-    saga.pivot("pay", CreateCharge())
+    saga.pivot("pay", CreateCharge(), guarantee=Guarantee.KEY)
     accept_warnings(f"pivot-without-lookup:{name}")
 
     checked = checked_definition(saga.definition(), "test").without_accepted(())

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 import amends.django
-from amends import ParticipantServer, Service, barrier
+from amends import Guarantee, ParticipantServer, Service, barrier
 from amends._definition.payloads import to_message
 from amends_coordinator.calls.call_stream import unary_call
 from tests.support.barrier.django_participant import DjangoSession
@@ -71,7 +71,7 @@ def declared_service(database, body, sessions=None):
 
 def effect_service(database, body, sessions):
     """The same for `barrier.effect`. `body` runs in the transaction that stores the action's result."""
-    service = Service(f"declared.Shop{next(_numbers)}", barrier=sessions)
+    service = Service(f"declared.Shop{next(_numbers)}", barrier=sessions, guarantee=Guarantee.KEY)
     if database.plain:
 
         @service.step

@@ -78,6 +78,7 @@ def step(
         by_key=by_key,
         nothing_to_undo_codes=frozenset(options.get("nothing_to_undo_codes", {"NOT_FOUND"})),
         idempotency_window_us=window_us,
+        is_repeatable=guarantee is not Guarantee.NONE,
     )
     action = CallPlan(
         method=f"shop.Shop/Do_{name}",
@@ -86,6 +87,7 @@ def step(
         rejected_codes=frozenset(options.get("rejected_codes", REJECTED_CODES)),
         already_done_codes=frozenset(options.get("already_done_codes", ())),
         idempotency_window_us=window_us,
+        is_repeatable=guarantee is not Guarantee.NONE,
     )
 
     settle_delay_s = options.get("settle_delay_s")

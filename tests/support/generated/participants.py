@@ -422,10 +422,11 @@ TOTAL = "total_concurrency" if "total_concurrency" in inspect.signature(Service)
 SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
     "rolling": {"guarantee": Guarantee.BARRIER},
-    "upgraded": {"idempotency_window": timedelta(days=1), "aliases": ["generated.Former"]},
+    "provider": {"guarantee": Guarantee.KEY},
+    "upgraded": {"guarantee": Guarantee.KEY, "idempotency_window": timedelta(days=1), "aliases": ["generated.Former"]},
     "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4), TOTAL: 4, "rate": 1_000},
 }
-"""The other services declare nothing, so their steps state the guarantee."""
+"""The sagas' steps state the guarantee of the other services, and may state a stronger one."""
 
 LOW_LIMITS = {"concurrency": 1, "rate": 4}
 LOW_TOTAL_LIMITS = {TOTAL: 1, "rate": 4}

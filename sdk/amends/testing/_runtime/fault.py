@@ -30,6 +30,7 @@ class CallSite:
         method: The method, as "package.Service/Method".
         participant: The participant's name.
         key: The idempotency key.
+        is_repeatable: False for a call with `Guarantee.NONE`, which is never sent again once it may have run.
     """
 
     saga_id: str
@@ -40,6 +41,7 @@ class CallSite:
     method: str
     participant: str
     key: str
+    is_repeatable: bool = True
 
     def __str__(self) -> str:
         return f"{self.step}/{self.direction} #{self.attempt}"

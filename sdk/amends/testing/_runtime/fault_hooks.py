@@ -149,6 +149,7 @@ def _call_site(request: CallRequest) -> CallSite:
         method=request.method,
         participant=request.participant,
         key=request.key,
+        is_repeatable=request.is_repeatable,
     )
 
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from amends.v1 import annotations_pb2 as amends_dot_v1_dot_annotations__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x62\x61\x63kups/v1/backups.proto\x12\nbackups.v1\x1a\x1b\x61mends/v1/annotations.proto\"$\n\x0eRestoreRequest\x12\x12\n\nis_corrupt\x18\x01 \x01(\x08\"\x11\n\x0fRestoreResponse\"\x10\n\x0e\x44iscardRequest\"\x11\n\x0f\x44iscardResponse2\xaa\x01\n\rBackupService\x12U\n\x07Restore\x12\x1a.backups.v1.RestoreRequest\x1a\x1b.backups.v1.RestoreResponse\"\x11\xca\xd4\x18\r\n\x07\x44iscardR\x02\x08\x03\x12\x42\n\x07\x44iscard\x12\x1a.backups.v1.DiscardRequest\x1a\x1b.backups.v1.DiscardResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x62\x61\x63kups/v1/backups.proto\x12\nbackups.v1\x1a\x1b\x61mends/v1/annotations.proto\"$\n\x0eRestoreRequest\x12\x12\n\nis_corrupt\x18\x01 \x01(\x08\"\x11\n\x0fRestoreResponse\"\x10\n\x0e\x44iscardRequest\"\x11\n\x0f\x44iscardResponse2\xb4\x01\n\rBackupService\x12W\n\x07Restore\x12\x1a.backups.v1.RestoreRequest\x1a\x1b.backups.v1.RestoreResponse\"\x13\xca\xd4\x18\x0f\n\x07\x44iscard \x02R\x02\x08\x03\x12J\n\x07\x44iscard\x12\x1a.backups.v1.DiscardRequest\x1a\x1b.backups.v1.DiscardResponse\"\x06\xca\xd4\x18\x02 \x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,7 +33,9 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'backups.v1.backups_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BACKUPSERVICE'].methods_by_name['Restore']._loaded_options = None
-  _globals['_BACKUPSERVICE'].methods_by_name['Restore']._serialized_options = b'\312\324\030\r\n\007DiscardR\002\010\003'
+  _globals['_BACKUPSERVICE'].methods_by_name['Restore']._serialized_options = b'\312\324\030\017\n\007Discard \002R\002\010\003'
+  _globals['_BACKUPSERVICE'].methods_by_name['Discard']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['Discard']._serialized_options = b'\312\324\030\002 \002'
   _globals['_RESTOREREQUEST']._serialized_start=69
   _globals['_RESTOREREQUEST']._serialized_end=105
   _globals['_RESTORERESPONSE']._serialized_start=107
@@ -43,5 +45,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DISCARDRESPONSE']._serialized_start=144
   _globals['_DISCARDRESPONSE']._serialized_end=161
   _globals['_BACKUPSERVICE']._serialized_start=164
-  _globals['_BACKUPSERVICE']._serialized_end=334
+  _globals['_BACKUPSERVICE']._serialized_end=344
 # @@protoc_insertion_point(module_scope)

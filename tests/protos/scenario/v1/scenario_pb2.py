@@ -26,7 +26,7 @@ from amends.v1 import annotations_pb2 as amends_dot_v1_dot_annotations__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ascenario/v1/scenario.proto\x12\x0bscenario.v1\x1a\x1b\x61mends/v1/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\")\n\tDoRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"-\n\nDoResponse\x12\x11\n\teffect_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\".\n\x0bUndoRequest\x12\x11\n\teffect_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x0e\n\x0cUndoResponse\"\x1b\n\x0b\x46indRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"/\n\x0c\x46indResponse\x12\x11\n\teffect_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"1\n\x11\x44oFindableRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"W\n\rScenarioInput\x12\x0e\n\x06\x61mount\x18\x01 \x01(\x03\x12\x0c\n\x04note\x18\x02 \x01(\t\x12(\n\x05\x64\x65lay\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"#\n\x0eScenarioOutput\x12\x11\n\teffect_id\x18\x01 \x01(\t2\xad\x02\n\x0bStepService\x12\x45\n\x02\x44o\x12\x16.scenario.v1.DoRequest\x1a\x17.scenario.v1.DoResponse\"\x0e\xca\xd4\x18\n\n\x04Undo\x1a\x02\x08\x02\x12;\n\x04Undo\x12\x18.scenario.v1.UndoRequest\x1a\x19.scenario.v1.UndoResponse\x12;\n\x04\x46ind\x12\x18.scenario.v1.FindRequest\x1a\x19.scenario.v1.FindResponse\x12]\n\nDoFindable\x12\x1e.scenario.v1.DoFindableRequest\x1a\x19.scenario.v1.FindResponse\"\x14\xca\xd4\x18\x10\n\x04Undo\x12\x04\x46ind\x1a\x02\x08\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ascenario/v1/scenario.proto\x12\x0bscenario.v1\x1a\x1b\x61mends/v1/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\")\n\tDoRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"-\n\nDoResponse\x12\x11\n\teffect_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\".\n\x0bUndoRequest\x12\x11\n\teffect_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x0e\n\x0cUndoResponse\"\x1b\n\x0b\x46indRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"/\n\x0c\x46indResponse\x12\x11\n\teffect_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"1\n\x11\x44oFindableRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x61mount\x18\x02 \x01(\x03\"W\n\rScenarioInput\x12\x0e\n\x06\x61mount\x18\x01 \x01(\x03\x12\x0c\n\x04note\x18\x02 \x01(\t\x12(\n\x05\x64\x65lay\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"#\n\x0eScenarioOutput\x12\x11\n\teffect_id\x18\x01 \x01(\t2\xb9\x02\n\x0bStepService\x12G\n\x02\x44o\x12\x16.scenario.v1.DoRequest\x1a\x17.scenario.v1.DoResponse\"\x10\xca\xd4\x18\x0c\n\x04Undo\x1a\x02\x08\x02 \x02\x12\x43\n\x04Undo\x12\x18.scenario.v1.UndoRequest\x1a\x19.scenario.v1.UndoResponse\"\x06\xca\xd4\x18\x02 \x02\x12;\n\x04\x46ind\x12\x18.scenario.v1.FindRequest\x1a\x19.scenario.v1.FindResponse\x12_\n\nDoFindable\x12\x1e.scenario.v1.DoFindableRequest\x1a\x19.scenario.v1.FindResponse\"\x16\xca\xd4\x18\x12\n\x04Undo\x12\x04\x46ind\x1a\x02\x08\x02 \x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,9 +34,11 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'scenario.v1.scenario_pb2', 
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_STEPSERVICE'].methods_by_name['Do']._loaded_options = None
-  _globals['_STEPSERVICE'].methods_by_name['Do']._serialized_options = b'\312\324\030\n\n\004Undo\032\002\010\002'
+  _globals['_STEPSERVICE'].methods_by_name['Do']._serialized_options = b'\312\324\030\014\n\004Undo\032\002\010\002 \002'
+  _globals['_STEPSERVICE'].methods_by_name['Undo']._loaded_options = None
+  _globals['_STEPSERVICE'].methods_by_name['Undo']._serialized_options = b'\312\324\030\002 \002'
   _globals['_STEPSERVICE'].methods_by_name['DoFindable']._loaded_options = None
-  _globals['_STEPSERVICE'].methods_by_name['DoFindable']._serialized_options = b'\312\324\030\020\n\004Undo\022\004Find\032\002\010\002'
+  _globals['_STEPSERVICE'].methods_by_name['DoFindable']._serialized_options = b'\312\324\030\022\n\004Undo\022\004Find\032\002\010\002 \002'
   _globals['_DOREQUEST']._serialized_start=104
   _globals['_DOREQUEST']._serialized_end=145
   _globals['_DORESPONSE']._serialized_start=147
@@ -56,5 +58,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SCENARIOOUTPUT']._serialized_start=476
   _globals['_SCENARIOOUTPUT']._serialized_end=511
   _globals['_STEPSERVICE']._serialized_start=514
-  _globals['_STEPSERVICE']._serialized_end=815
+  _globals['_STEPSERVICE']._serialized_end=827
 # @@protoc_insertion_point(module_scope)

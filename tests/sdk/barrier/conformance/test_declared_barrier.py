@@ -83,7 +83,7 @@ def undoes_by_key(request, held):
 
 def seats(case, undo, **options):
     """Return a service whose compensation calls `undo` and opens no barrier."""
-    service = Service("declared.Seats", **options)
+    service = Service("declared.Seats", guarantee=Guarantee.KEY, **options)
     block = case.block
 
     def hold(request: Seat) -> Held:
@@ -144,7 +144,7 @@ async def test_none_means_that_the_action_will_never_run(case):
 
 
 async def test_compensation_is_called_once_and_its_block_runs_once(sessions):
-    service = Service("declared.Once", barrier=sessions)
+    service = Service("declared.Once", barrier=sessions, guarantee=Guarantee.KEY)
     started = []
 
     @service.step
@@ -164,7 +164,7 @@ async def test_compensation_is_called_once_and_its_block_runs_once(sessions):
 
 
 async def test_async_compensation_reads_a_sync_sessionmaker(sessions):
-    service = Service("declared.Mixed", barrier=sessions)
+    service = Service("declared.Mixed", barrier=sessions, guarantee=Guarantee.KEY)
 
     @service.step
     def hold(request: Seat) -> Held:
@@ -226,7 +226,7 @@ def test_sync_compensation_cannot_read_an_async_sessionmaker():
 @pytest.mark.parametrize("at_most_once", [True, False])
 def test_saga_releases_the_seat_after_a_lost_reply(sessions, at_most_once):
     """The action commits and then fails."""
-    service = Service("declared.Sagas", barrier=sessions)
+    service = Service("declared.Sagas", barrier=sessions, guarantee=Guarantee.KEY)
     calls = []
 
     @service.step

@@ -47,7 +47,7 @@ class Ticket:
 
 
 def new_service(**options):
-    return Service(f"transactions.Theatre{next(numbers)}", **options)
+    return Service(f"transactions.Theatre{next(numbers)}", **{"guarantee": Guarantee.KEY, **options})
 
 
 def ticket_for(order):
@@ -231,7 +231,7 @@ def with_blocks(name, sessions, guarantee):
     return theatre, hold
 
 
-@pytest.mark.parametrize("guarantee", [Guarantee.BARRIER, None])
+@pytest.mark.parametrize("guarantee", [Guarantee.BARRIER, Guarantee.KEY])
 async def test_converted_step_keeps_its_running_sagas(sessions, tmp_path, guarantee):
     """A declared saga is undone, and a client-driven one resumes without repeating its step."""
     new, new_hold = sync_functions(sessions)

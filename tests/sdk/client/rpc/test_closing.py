@@ -19,7 +19,7 @@ from amends import Saga, SagaClient, Service
 class Job:
     number: int
 
-@Service("closing.Unserved").step
+@Service("closing.Unserved", barrier=False).step
 def pay(job: Job) -> None: ...
 
 saga = Saga("unserved", input=Job)

@@ -136,7 +136,7 @@ class Order:
     extra: Job | None = None
 
 
-mirror = Service("requests.Mirror")
+mirror = Service("requests.Mirror", barrier=False)
 
 
 @mirror.step

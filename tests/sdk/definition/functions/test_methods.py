@@ -11,6 +11,7 @@ from amends import (
     Committed,
     Compensated,
     DefinitionError,
+    Guarantee,
     InvalidParticipantError,
     ParticipantServer,
     Rejected,
@@ -186,7 +187,7 @@ def test_export_finds_a_service_through_its_class(tmp_path, monkeypatch):
     assert "rpc CompensateBook" in derived_protos("only_the_class")["methods/Hotels.proto"]
 
 
-seats = Service("methods.Seats", barrier_attribute="store.sessions")
+seats = Service("methods.Seats", barrier_attribute="store.sessions", guarantee=Guarantee.KEY)
 
 
 class Seats:

@@ -9,7 +9,7 @@ import pytest
 from pydantic import Field, SecretStr
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from amends import AmendsError, DefinitionError, Retry, RunningSaga, Saga, Service
+from amends import AmendsError, DefinitionError, Guarantee, Retry, RunningSaga, Saga, Service
 from amends._client.handle import unpack
 from amends._definition.services import BarrierDatabase
 from amends._operator.payloads import pack_payload, payload_json, pool_of
@@ -40,7 +40,7 @@ class Room(Base):
 
 
 def service(barrier=False):
-    return Service("signatures.Hotels", barrier=barrier)
+    return Service("signatures.Hotels", barrier=barrier, guarantee=Guarantee.KEY)
 
 
 def charge(card: str, cents: int = 0) -> str: ...

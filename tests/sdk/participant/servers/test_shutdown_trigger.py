@@ -12,7 +12,7 @@ BOUND_S = 120
 PROGRAM = """
 import asyncio, socket, sys, amends
 
-service = amends.Service("abandoned.Service")
+service = amends.Service("abandoned.Service", barrier=False)
 
 @service.step
 def step(letter: amends.DeadLetterNotice) -> None: ...

@@ -32,7 +32,7 @@ class Label:
     code: str
 
 
-depot = Service("cli.children.Depot")
+depot = Service("cli.children.Depot", barrier=False)
 
 
 @depot.step

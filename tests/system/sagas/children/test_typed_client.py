@@ -223,7 +223,7 @@ async def test_a_grpc_method_is_a_handler(rehearsal, depot):
     assert depot.mails == ["mail ops NO_ROUTE"]
 
 
-desk = Service("children.Desk")
+desk = Service("children.Desk", barrier=False)
 tickets = []
 
 

@@ -12,7 +12,7 @@ from amends.cli.app import app
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, MarkSagaCheckedRequest, PurgeSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.support.api.refusals import refused
-from tests.support.unproven import TWICE, Order, add_assumption, charge, run_unproven, ship, vendor
+from tests.support.unproven import Order, add_assumption, charge, retry_parked_call, run_unproven, ship, vendor
 from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
@@ -77,7 +77,7 @@ async def test_new_assumption_needs_a_new_check(client, operator):
     await run_unproven(client, "p-1", is_declined=True)
     await mark(operator, "p-1")
 
-    saga = await add_assumption(client, operator, "p-1")
+    saga = await add_assumption(client, "p-1")
 
     assert not saga.HasField("check")
     assert await listed(client, unchecked=True) == {"p-1"}
@@ -107,10 +107,11 @@ async def test_only_a_finished_unproven_saga_can_be_checked(client, operator):
     proven = Saga("proven", input=Order)
     proven.pivot("ship", ship(proven.input))
     waiting = Saga("waiting", input=Order)
-    waiting.step("charge", charge(waiting.input), retry=TWICE)
+    waiting.step("charge", charge(waiting.input), on_unknown=amends.OnUnknown.PARK)
     waiting.wait_for("approval", Order)
     await client.run(proven, Order(), saga_id="proven")
     await client.start(waiting, Order(), saga_id="waiting")
+    await retry_parked_call(client, "waiting")
     while not (await client.get("waiting")).unproven:
         await pause()
 

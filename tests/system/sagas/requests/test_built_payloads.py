@@ -41,7 +41,7 @@ class Payment:
     day: int
     by: str
 
-payments = Service("shop.Payments")
+payments = Service("shop.Payments", barrier=False)
 
 @payments.step
 def pay(request: Payment) -> None:

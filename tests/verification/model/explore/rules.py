@@ -30,6 +30,7 @@ from amends_coordinator.core.model.states import (
     DeadLetterReason,
     Direction,
     FailurePolicy,
+    Guarantee,
     IntentState,
     Outcome,
     Resolution,
@@ -355,6 +356,27 @@ def never_twice(move: Move) -> Iterator[str]:
                 yield f"{call} is made although an earlier attempt may have run"
 
 
+def ignores_keys(step: StepPlan, intent: Intent) -> bool:
+    """Whether a call has an effect that its participant would apply again. An undeclared guarantee is `NONE` too."""
+    is_read = step.only_reads or isinstance(step.form, PollPlan) or intent.direction is Direction.LOOKUP
+    return step.guarantee is Guarantee.NONE and not (is_read or intent.is_child or intent.by_client)
+
+
+def never_twice_without_a_guarantee(move: Move) -> Iterator[str]:
+    """A call that ignores keys and may have run gets no further attempt, except one for each retry by an operator."""
+    for before in move.before.intents:
+        if not ignores_keys(move.before.plan.by_name[before.step], before):
+            continue
+        after = move.saga.intent(*before.key)
+        if not (after.waiting or after.attempt > before.attempt) or isinstance(move.cause, RetryDeadLetter):
+            continue
+
+        was_lost = is_stopping(before) or (isinstance(move.cause, Adopted) and before.in_flight)
+        is_unanswered = before.in_flight and _is_over(move, before) and _ended_unknown(move, before)
+        if was_lost or is_unanswered or (before.unsettled and not before.key_forced):
+            yield f"{before.key} is sent again although it may have run, and its participant ignores keys"
+
+
 def _ended_unknown(move: Move, intent: Intent) -> bool:
     cause = move.cause
     return isinstance(cause, AttemptEnded) and cause.step == intent.step and cause.answer.outcome is Outcome.UNKNOWN
@@ -526,11 +548,11 @@ def forbidden_retries_are_not_made(move: Move) -> Iterator[str]:
 
 
 def _runs_once(move: Move, intent: Intent) -> bool:
-    """Whether a call may have run and cannot be retried, because of `at_most_once` or an expired key."""
+    """Whether a call may have run and cannot be retried, because of its guarantee, `at_most_once` or its key's age."""
     step = move.saga.plan.by_name[intent.step]
     window_us = step.action.idempotency_window_us
     forgotten = window_us > 0 and move.cause.at.now > intent.created_time + window_us
-    return (step.at_most_once or forgotten) and (intent.in_flight or intent.unsettled)
+    return (step.at_most_once or forgotten or ignores_keys(step, intent)) and (intent.in_flight or intent.unsettled)
 
 
 def lost_calls_are_known(move: Move) -> Iterator[str]:
@@ -751,6 +773,7 @@ def termination_marks_parked_calls(move: Move) -> Iterator[str]:
 
 
 COMMON_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
+    ("S16", never_twice_without_a_guarantee),
     ("S1", intent_first),
     ("S2", one_key),
     ("S4", conflicts_are_reported),

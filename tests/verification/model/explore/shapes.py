@@ -93,7 +93,7 @@ class Scenario:
         elsewhere: Lookups go to another participant, which has a barrier and never saw the action.
         late: Timers and answers may also arrive after every budget and window has expired.
         arbitrary: Participants ignore their guarantee and give any answer (see evidence.py).
-        undeclared: Participants keep `guarantee`, but the core sees only the default, KEY.
+        undeclared: Participants keep `guarantee`, but the core sees a KEY that was only a default.
         clock_faults: The coordinator pauses during a call, or restarts with an earlier clock.
         declines: Participants may also refuse in an OK response that matches `rejected_if`.
         midway: Participants may refuse an action after part of its work, and ask for no retry.
@@ -220,7 +220,8 @@ def _with_flow(step: StepPlan, letter: str, marks: str) -> StepPlan:
     elif letter in "DA":
         step = replace(step, action=NO_CALL, form=_sleep_from_data(marks, is_until=letter == "A"))
     elif letter == "L":
-        step = replace(step, form=PollPlan(interval_us=TICK_US, is_done=b"done".__eq__))
+        poll = PollPlan(interval_us=TICK_US, is_done=b"done".__eq__)
+        step = replace(step, action=replace(step.action, is_repeatable=True), form=poll)
     if size := marks.strip("?!~*/^<$>=@&%"):
         count = MAX_ITEMS + 1 if size == "+" else int(size)
         step = step.fanned_out(1 if "/" in marks else max(1, count - 1), lambda _: count)
@@ -280,6 +281,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         maximum_requested_delay_us=4 * TICK_US if scenario.long_delays else 0,
     )
     window_us = WINDOW_US if scenario.window else 0
+    is_repeatable = scenario.guarantee is not Guarantee.NONE
     may_be_undone = kind is StepKind.COMPENSATABLE
     looked_up = scenario.lookup and kind is not StepKind.READ_ONLY
     already_done = frozenset({"ALREADY_EXISTS"} if scenario.already_done and looked_up else ())
@@ -296,6 +298,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
             rejected_if="declined" if scenario.declines else "",
             idempotency_window_us=window_us,
+            is_repeatable=is_repeatable,
             barrier_annotated=scenario.rolls,
         ),
         compensation=CallPlan(
@@ -306,6 +309,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             by_key=scenario.undoes_by_id,
             recovered_fields=("id",) if scenario.undoes_by_id else (),
             idempotency_window_us=window_us,
+            is_repeatable=is_repeatable,
             barrier_annotated=scenario.rolls,
         )
         if may_be_undone
@@ -332,10 +336,10 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
 
 
 def without_declarations(plan: Plan) -> Plan:
-    """Return the plan of a definition that declares no guarantees."""
+    """Return the plan of a stored definition whose `KEY` was only a default."""
     steps = []
     for step in plan.steps:
-        action = replace(step.action, guarantee_declared=False)
-        compensation = step.compensation and replace(step.compensation, guarantee_declared=False)
+        action = replace(step.action, guarantee_declared=False, is_repeatable=True)
+        compensation = step.compensation and replace(step.compensation, guarantee_declared=False, is_repeatable=True)
         steps.append(replace(step, guarantee=Guarantee.KEY, action=action, compensation=compensation))
     return replace(plan, steps=tuple(steps))

@@ -24,6 +24,8 @@ def contradictions(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Itera
         yield "L1: an operator must resolve a delete that has worked"
     if graph.scenario.replays:
         yield from _replayed(graph, truths)
+    if not (graph.scenario.operator or graph.scenario.undeclared or graph.scenario.restores):
+        yield from _delivered_once(graph, truths)
     if facts.state is SagaState.COMMITTED:
         yield from _committed(graph, facts, truths)
     elif facts.state in UNDOING:
@@ -41,6 +43,13 @@ def _replayed(graph: Graph, truths: Sequence[Truth]) -> Iterator[str]:
             yield f"S2: the compensation of {step.name} repeated its action"
         elif truth.replayed and graph.scenario.declines:
             yield f"S4: the compensation of {step.name} replayed an action whose response may be a rejection"
+
+
+def _delivered_once(graph: Graph, truths: Sequence[Truth]) -> Iterator[str]:
+    """A participant that ignores keys never applies a call twice, not even in an unproven saga."""
+    for step, truth in zip(graph.steps, truths, strict=True):
+        if step.guarantee is Guarantee.NONE and max(truth.effects, truth.undo_runs) > 1:
+            yield f"S16: a call of {step.name} was applied twice"
 
 
 def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:

@@ -283,7 +283,7 @@ class CaseRunner:
         return frozenset(step for saga_id, step in self._resolved if saga_id == self._saga_id)
 
     async def _until_ended(self) -> saga_pb2.Saga | None:
-        """Return the saga once it has ended with no open dead letter, or None if it never does."""
+        """Return the saga once it has ended with no open dead letter, or None if it does not end in this case."""
         while True:
             saga = await self._environment.settled(self._saga_id)
             has_ended = saga.state in ENDED
@@ -293,6 +293,9 @@ class CaseRunner:
                 return saga
             if not letters:
                 return self._give_up(saga, "although it has no open dead letter")
+            if unrepeatable := next(filter(self._retry_may_double, letters), None):
+                self._leave_to_operator(saga, unrepeatable)
+                return None
 
             if self._operator_rounds >= OPERATOR_ROUNDS and not await self._wait_for_expiry():
                 return self._give_up(saga, f"although its dead letters were retried {self._operator_rounds} times")
@@ -301,6 +304,17 @@ class CaseRunner:
             settled = [await self._settle(letter) for letter in letters]
             if not any(settled):
                 return self._give_up(saga, "and no retry helps")
+
+    def _retry_may_double(self, letter: saga_pb2.DeadLetter) -> bool:
+        direction = saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()
+        is_delayed = bool(self._delayed)
+        return self.script.retry_may_double(letter.saga_id, letter.step, direction, has_delayed_requests=is_delayed)
+
+    def _leave_to_operator(self, saga: saga_pb2.Saga, letter: saga_pb2.DeadLetter) -> None:
+        """End a case at a call that is rightly parked. Only a person can find out whether it has run."""
+        self._end = f"{state_text(saga)}, {letter_text(letter)}"
+        if Trait.PARKED in self._matrix.forbid:
+            self.add_finding("the saga needed an operator, which this matrix forbids")
 
     async def _letters_of_relatives(self, *, has_ended: bool) -> list[saga_pb2.DeadLetter]:
         """Return their open dead letters. Once the saga has ended, first wait for those that outlive it."""

@@ -107,6 +107,7 @@ class Script(RunFactory):
             direction=site.direction,
             key=site.key,
             method=site.method,
+            is_repeatable=site.is_repeatable,
             attempt=site.attempt,
             incarnation=self.incarnation,
             order=self._next(),
@@ -193,6 +194,20 @@ class Script(RunFactory):
         calls = self.calls + child_calls
         saga_calls = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
         return sorted(saga_calls, key=lambda call: call.order)
+
+    def retry_may_double(self, saga_id: str, step: str, direction: str, *, has_delayed_requests: bool) -> bool:
+        """Whether a fault has hidden the outcome of a call with `Guarantee.NONE`, which may have taken effect."""
+        calls = [call for call in self.calls_of(saga_id) if (call.step, call.direction) == (step, direction)]
+        if not calls or calls[-1].is_repeatable or calls[-1].outcome not in ("", UNKNOWN):
+            return False
+
+        replies = calls[-1].replies
+        if not replies:
+            return has_delayed_requests
+        target = (self._path(saga_id) + step, direction)
+        was_hit = any(injector.fire_count and injector.at == target for injector in self.injectors)
+        # A handler that has failed by itself is retried, so that the case reports one that always fails.
+        return was_hit or replies[-1] != UNKNOWN or not calls[-1].outcome
 
     async def _deliver(self, site: CallSite, observed: ObservedCall, send: Send) -> Answer:
         """Send one copy of a request, and record and check the handler's own answer."""

@@ -11,7 +11,7 @@ from tests.sdk.testing.renewals import DAY, Bill, charge, matrix_of, reserve, se
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time, pytest.mark.slow]
 
 DELAY = timedelta(minutes=1)
-flows = Service("renewals.Settled")
+flows = Service("renewals.Settled", barrier=False)
 
 
 @flows.step

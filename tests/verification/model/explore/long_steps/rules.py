@@ -7,6 +7,7 @@ from amends_coordinator.core.model.reports import STOPPED, Ending
 from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from tests.verification.model.explore.canonical import NEW_CHECKPOINT, OPEN_STATES, is_sent
 from tests.verification.model.explore.long_steps.handlers import FOUND_RETURNED, FOUND_WHOLE
+from tests.verification.model.explore.rules import ignores_keys
 from tests.verification.model.explore.shapes import TICK_US
 
 BACKOFF_US = TICK_US
@@ -97,6 +98,8 @@ def _budget(move, call):
 
 
 def _may_resume(move, call):
+    if ignores_keys(move.before.plan.by_name[call.step], call):
+        return False
     if call.direction is Direction.COMPENSATION:
         return True
     before = move.before
