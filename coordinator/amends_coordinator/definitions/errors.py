@@ -85,11 +85,21 @@ class PayloadError(DefinitionError):
 
 
 class UnbuiltPayloadError(PayloadError):
-    """The constructor of a payload's class must run first. Have a service build the completed `payload`."""
+    """The constructor of a payload's class must run first. Have a service build the completed `payload`.
 
-    def __init__(self, message: str, *, path: str, payload: bytes) -> None:
+    If the error `is_optional`, the payload is valid without that, in case no service has its class.
+    """
+
+    def __init__(self, message: str, *, path: str, payload: bytes, is_optional: bool = False) -> None:
         super().__init__(message, path=path)
         self.payload = payload
+        self._is_optional = is_optional
+
+    def payload_after(self, built: bytes | None) -> bytes:
+        """Return the payload to check and store, given a builder's result. Raises this error if it needs a builder."""
+        if built is None and not self._is_optional:
+            raise self
+        return self.payload if built is None else built
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 VALIDATOR_VERSION_FIELD_NUMBER: _builtins.int
 ALIASES_FIELD_NUMBER: _builtins.int
 validator_version: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MessageOptions, _builtins.int]
-"""The class's `__amends_version__`. Unset: it declares none, and a class that declares 1 trusts its validators."""
+"""The class's `__amends_version__`, or 1 if it has validators and declares none. Unset: it has neither, or release
+0.11 or earlier derived the message from a class that declared none.
+"""
 aliases: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, _containers.RepeatedScalarFieldContainer[_builtins.str]]
 """The method's other full names, such as "shop.Payments/Charge". A resumed client may repeat a step under any of them."""

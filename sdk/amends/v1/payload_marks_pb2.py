@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x61mends/v1/payload_marks.proto\x12\tamends.v1\"V\n\rMarkedPayload\x12\x1f\n\x10\x61\x63\x63\x65pted_request\x18\xb6\x94\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x0f\n\x05marks\x18\xb7\x94\x01 \x03(\x0c\x42\x13\n\x11_accepted_request\"G\n\x11RecoveredResponse\x12\x1e\n\x0f\x61\x63tion_response\x18\xb5\x94\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x12\n\x10_action_response\"\xe0\x02\n\x0cPayloadMarks\x12\x13\n\x0bnull_fields\x18\x01 \x03(\x05\x12\x14\n\x0c\x65mpty_fields\x18\x02 \x03(\x05\x12\x16\n\x0e\x64\x65\x66\x61ult_fields\x18\x03 \x03(\x05\x12\x11\n\tvalidated\x18\x04 \x01(\x08\x12\x17\n\x0fsets_attributes\x18\x05 \x01(\x08\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x18\n\x10validator_digest\x18\x07 \x01(\x07\x12\x16\n\x0e\x63hecked_fields\x18\x08 \x03(\x05\x12\x16\n\x0e\x63hanged_fields\x18\t \x03(\x05\x12\x12\n\nattributes\x18\n \x01(\t\x12\x19\n\x11validator_version\x18\x0b \x01(\x05\x12,\n\x0bnon_default\x18\x0c \x01(\x0b\x32\x17.amends.v1.FieldNumbers\x12\x16\n\x0eremoved_fields\x18\r \x03(\t\x12\x13\n\x0bsent_digest\x18\x0e \x01(\x0c\"\x1f\n\x0c\x46ieldNumbers\x12\x0f\n\x07numbers\x18\x01 \x03(\x05\"/\n\nMarksTable\x12!\n\x04runs\x18\x01 \x03(\x0b\x32\x13.amends.v1.MarksRun\"W\n\x08MarksRun\x12\x0c\n\x04path\x18\x01 \x03(\x05\x12\x15\n\rmessage_count\x18\x02 \x01(\x05\x12&\n\x05marks\x18\x03 \x01(\x0b\x32\x17.amends.v1.PayloadMarksb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x61mends/v1/payload_marks.proto\x12\tamends.v1\"V\n\rMarkedPayload\x12\x1f\n\x10\x61\x63\x63\x65pted_request\x18\xb6\x94\x01 \x01(\x0cH\x00\x88\x01\x01\x12\x0f\n\x05marks\x18\xb7\x94\x01 \x03(\x0c\x42\x13\n\x11_accepted_request\"G\n\x11RecoveredResponse\x12\x1e\n\x0f\x61\x63tion_response\x18\xb5\x94\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x12\n\x10_action_response\"\xb8\x03\n\x0cPayloadMarks\x12\x13\n\x0bnull_fields\x18\x01 \x03(\x05\x12\x14\n\x0c\x65mpty_fields\x18\x02 \x03(\x05\x12\x16\n\x0e\x64\x65\x66\x61ult_fields\x18\x03 \x03(\x05\x12\x11\n\tvalidated\x18\x04 \x01(\x08\x12\x17\n\x0fsets_attributes\x18\x05 \x01(\x08\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x18\n\x10validator_digest\x18\x07 \x01(\x07\x12\x16\n\x0e\x63hecked_fields\x18\x08 \x03(\x05\x12\x16\n\x0e\x63hanged_fields\x18\t \x03(\x05\x12\x12\n\nattributes\x18\n \x01(\t\x12\x19\n\x11validator_version\x18\x0b \x01(\x05\x12,\n\x0bnon_default\x18\x0c \x01(\x0b\x32\x17.amends.v1.FieldNumbers\x12\x16\n\x0eremoved_fields\x18\r \x03(\t\x12\x13\n\x0bsent_digest\x18\x0e \x01(\x0c\x12!\n\x14has_object_validator\x18\x0f \x01(\x08H\x00\x88\x01\x01\x12\x1a\n\x12\x63onstraint_digests\x18\x10 \x03(\x07\x42\x17\n\x15_has_object_validator\"\x1f\n\x0c\x46ieldNumbers\x12\x0f\n\x07numbers\x18\x01 \x03(\x05\"/\n\nMarksTable\x12!\n\x04runs\x18\x01 \x03(\x0b\x32\x13.amends.v1.MarksRun\"W\n\x08MarksRun\x12\x0c\n\x04path\x18\x01 \x03(\x05\x12\x15\n\rmessage_count\x18\x02 \x01(\x05\x12&\n\x05marks\x18\x03 \x01(\x0b\x32\x17.amends.v1.PayloadMarksb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,11 +36,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECOVEREDRESPONSE']._serialized_start=132
   _globals['_RECOVEREDRESPONSE']._serialized_end=203
   _globals['_PAYLOADMARKS']._serialized_start=206
-  _globals['_PAYLOADMARKS']._serialized_end=558
-  _globals['_FIELDNUMBERS']._serialized_start=560
-  _globals['_FIELDNUMBERS']._serialized_end=591
-  _globals['_MARKSTABLE']._serialized_start=593
-  _globals['_MARKSTABLE']._serialized_end=640
-  _globals['_MARKSRUN']._serialized_start=642
-  _globals['_MARKSRUN']._serialized_end=729
+  _globals['_PAYLOADMARKS']._serialized_end=646
+  _globals['_FIELDNUMBERS']._serialized_start=648
+  _globals['_FIELDNUMBERS']._serialized_end=679
+  _globals['_MARKSTABLE']._serialized_start=681
+  _globals['_MARKSTABLE']._serialized_end=728
+  _globals['_MARKSRUN']._serialized_start=730
+  _globals['_MARKSRUN']._serialized_end=817
 # @@protoc_insertion_point(module_scope)

@@ -94,6 +94,8 @@ class PayloadMarks(_message.Message):
     NON_DEFAULT_FIELD_NUMBER: _builtins.int
     REMOVED_FIELDS_FIELD_NUMBER: _builtins.int
     SENT_DIGEST_FIELD_NUMBER: _builtins.int
+    HAS_OBJECT_VALIDATOR_FIELD_NUMBER: _builtins.int
+    CONSTRAINT_DIGESTS_FIELD_NUMBER: _builtins.int
     validated: _builtins.bool
     """Python has run the validators of the sender's class on this value."""
     sets_attributes: _builtins.bool
@@ -101,14 +103,20 @@ class PayloadMarks(_message.Message):
     error: _builtins.str
     """Only in a saga's output: why a field could not be filled."""
     validator_digest: _builtins.int
-    """A digest of those validators and of the class's constraints. A reader with others also runs its own."""
+    """A digest of the class's constraints and of which fields have validators. Up to release 0.11, it also covered the
+    validators' code. A reader with another digest applies the rules that the sender lacked.
+    """
     attributes: _builtins.str
     """The other attributes that they set, as a JSON object. Each value is a pair of a type's name and a text. Optional."""
     validator_version: _builtins.int
-    """The `__amends_version__` of the sender's class. 0: it declares none."""
+    """The `__amends_version__` of the sender's class. 0 means 1."""
     sent_digest: _builtins.bytes
     """Only in an input or signal that `SagaDefinition.built_by` has built: the SHA-256 digest of the payload as it was
     sent, by which the coordinator recognises a repeat.
+    """
+    has_object_validator: _builtins.bool
+    """One of those validators sees the whole object, as `__post_init__` does. Unset: the class has no validator, or the
+    sender is release 0.11 or earlier, whose marks list only the fields that a validator seemed to read.
     """
     @_builtins.property
     def null_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -138,6 +146,10 @@ class PayloadMarks(_message.Message):
     def removed_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names in `__amends_removed__` of the sender's class. Only in a payload that may repeat an earlier one."""
 
+    @_builtins.property
+    def constraint_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """A digest of the name and the constraints of each field in `changed_fields` that has constraints."""
+
     def __init__(
         self,
         *,
@@ -155,12 +167,16 @@ class PayloadMarks(_message.Message):
         non_default: Global___FieldNumbers | None = ...,
         removed_fields: _abc.Iterable[_builtins.str] | None = ...,
         sent_digest: _builtins.bytes = ...,
+        has_object_validator: _builtins.bool | None = ...,
+        constraint_digests: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["non_default", b"non_default"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator", "has_object_validator", b"has_object_validator", "non_default", b"non_default"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sent_digest", b"sent_digest", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator", "attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "constraint_digests", b"constraint_digests", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "has_object_validator", b"has_object_validator", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sent_digest", b"sent_digest", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__has_object_validator: _TypeAlias = _typing.Literal["has_object_validator"]  # noqa: Y015
+    _WhichOneofArgType__has_object_validator: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__has_object_validator) -> _WhichOneofReturnType__has_object_validator | None: ...
 
 Global___PayloadMarks: _TypeAlias = PayloadMarks  # noqa: Y015
 

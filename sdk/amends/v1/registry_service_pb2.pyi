@@ -360,7 +360,7 @@ class PayloadClass(_message.Message):
     REMOVED_FIELDS_FIELD_NUMBER: _builtins.int
     VALIDATOR_DIGEST_FIELD_NUMBER: _builtins.int
     validator_digest: _builtins.int
-    """A digest of its validators' code. 0: it validates nothing."""
+    """Only from release 0.11 or earlier: a digest of its validators' code. 0: it validates nothing."""
     @_builtins.property
     def removed_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names in `__amends_removed__`: former fields whose values the class may drop."""

@@ -21,6 +21,8 @@ _HOOKS = ["post_init", "method", "function", "setattr", "local"]
 _PYDANTIC = ["after", "before", "wrap", "AfterValidator", "BeforeValidator", "model_after", "model_after"] * 2 + _HOOKS
 VALIDATORS = {"dataclass": _HOOKS, "pydantic": _PYDANTIC, "model": _PYDANTIC}
 SETTINGS = ["populate_by_name", "validate_default", "str_strip_whitespace", "str_to_lower", "use_enum_values"]
+UNDECLARED = "Beta"
+"""The one class that does not declare `__amends_stable__`."""
 EDITS = ("add", "add required", "remove", "rename", "retype", "default", "optional", "reorder")
 
 
@@ -163,6 +165,8 @@ def _names_class(hint):
 
 def _class_source(owner, schema):
     body = [_field_source(owner, each) for each in owner.own]
+    if owner.name != UNDECLARED:
+        body.append(f"__amends_stable__ = {_stable_fields(owner, schema)!r}")
     settings = f"arbitrary_types_allowed=True{owner.setting and f', {owner.setting}=True'}"
     if owner.kind == "model":
         head = f"class {owner.name}({owner.base or 'pydantic.BaseModel'}):"
@@ -177,6 +181,20 @@ def _class_source(owner, schema):
         body += ['@pydantic.model_validator(mode="before")', "@classmethod", "def raw(cls, data):", "    return data"]
     functions, methods = _validators(owner, schema)
     return "\n".join([*functions, head, *_indent(body + methods or ["pass"])]) + "\n"
+
+
+def _stable_fields(owner, schema):
+    """Return the fields whose default never reads `world`, even through the default of another class."""
+    has_computed = any(_is_computed(field) for each in schema.values() for field in each.own)
+    return tuple(
+        field.name
+        for field in schema.fields(owner.name)
+        if not (_is_computed(field) or (has_computed and _names_class(field.hint)))
+    )
+
+
+def _is_computed(field):
+    return "world" in field.default
 
 
 def _validators(owner, schema):
@@ -227,7 +245,7 @@ def _statements(field, owner=None, subject="self"):
     """Return the body of a validator of one value or, with an `owner`, of the whole object."""
     name = f"{subject}.{field.name}" if owner else "value"
     if field.checks:
-        test = f"world.checks and ({name} == {REFUSED[field.hint.bare.key]} or world.expired)"
+        test = f"{name} == {REFUSED[field.hint.bare.key]} or world.expired"
         return [f"if {test}:", f'    raise ValueError("{field.name} is not allowed")']
     changed = _change(field.hint).format(name)
     if field.hint.bare.form == "list" and field.validator in ("method", "local"):

@@ -20,8 +20,6 @@ from typing import NamedTuple
 
 import pydantic
 
-from tests.verification.differential.vocabulary import world
-
 _REFUSED = (7, "bad", Decimal(7))
 _COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
 ABSENT = object()
@@ -141,11 +139,7 @@ class Plain:
     def _receive(self, sent):
         if sent.entry == "edited client":
             return self._convert(getattr(self._edited, sent.function)(), self._module)
-        world.checks = False  # `read` and `_valid` apply the checks to the fields that somebody gets.
-        try:
-            return getattr(self._module, sent.function)()
-        finally:
-            world.checks = True
+        return getattr(self._module, sent.function)()
 
     def _convert(self, value, module):
         """Give a value to the other version of its class. Each field keeps its value, whatever its name or type."""
@@ -198,12 +192,9 @@ class Plain:
         for name in names:
             if value is None or value is ABSENT:
                 return ABSENT
-            owner = value
             value = getattr(value, name, Lacking())
             if isinstance(value, Lacking):
                 raise TypeError(f"{name} is missing")
-            if isinstance(owner, pydantic.BaseModel):  # A dataclass's checks run only where it is passed whole.
-                self._check(name, value)
         return value if value is ABSENT else deepcopy(value)
 
     def new(self, cls):

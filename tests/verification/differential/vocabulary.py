@@ -29,12 +29,10 @@ class World:
 
     Attributes:
         case: Computed defaults use it. It is 0 while a saga is defined, so a frozen default shows as a mismatch.
-        checks: The oracle turns checking validators off to build an input that nobody has validated yet.
         expired: Every checking validator now fails, as one that needs a future date would.
     """
 
     case: int = 0
-    checks: bool = True
     expired: bool = False
 
     @property

@@ -215,7 +215,8 @@ def test_json_does_not_bypass_a_validator():
 
     checked.read_only("show", show(checked.input))
     checked.pivot("pack", pack(Row([checked.input.amount])), when=is_one_of(checked.input.size, Size.SMALL))
-    assert "amount: Value error, must be positive" in recorder.play(checked, Cli('{"amount": -1}')).failure.message
+    with pytest.raises(Refused, match="amount: Value error, must be positive"):
+        recorder.play(checked, Cli('{"amount": -1}'))
     assert state(recorder.play(checked, Cli('{"amount": 1}'))) == "COMMITTED"
     assert recorder.calls[-1] == ("pack", Row([1]))
 
@@ -274,9 +275,8 @@ def test_model_sees_the_objects_inside_it_as_json_gives_them():
     recorder.play(saga, Cli('{"card": {"number": "4"}}'))
     assert recorder.calls == [("show", Taxed.model_validate_json('{"card": {"number": "4"}}'))]
     recorder, saga = forward(model(stock=(Stock, ...)))
-    assert (
-        "stock: Input should be greater than 0" in recorder.play(saga, Cli('{"stock": {"count": -5}}')).failure.message
-    )
+    with pytest.raises(Refused, match="stock: Input should be greater than 0"):
+        recorder.play(saga, Cli('{"stock": {"count": -5}}'))
 
 
 def test_action_checks_a_constraint_that_an_older_model_lacks():

@@ -123,7 +123,7 @@ class Line:
 
     def __post_init__(self):
         if self.count < 1:
-            raise ValueError(f"count must be positive, got {self.count}")
+            raise ValueError("count must be positive")
 
 
 class Login(BaseModel):
@@ -172,19 +172,19 @@ class Birth:
 
 
 @pytest.mark.parametrize(
-    ("name", "hook", "expected"),
+    ("name", "hook"),
     [
-        ("Cached", lambda self: self.day, "hidden"),
-        ("Printed", lambda self: int(f"{self}"), "hidden"),
-        ("Formatted", lambda self: int("{.born}".format(self)), "hidden"),  # noqa: UP032 - names no field
-        ("Measured", lambda self: len(self), "hidden"),  # noqa: PLW0108 - a hook must be a function
-        ("Counted", lambda self: self.check_count(), "count must be positive, got 0"),
+        ("Cached", lambda self: self.day),
+        ("Printed", lambda self: int(f"{self}")),
+        ("Formatted", lambda self: int("{.born}".format(self))),  # noqa: UP032 - names no field
+        ("Measured", lambda self: len(self)),  # noqa: PLW0108 - a hook must be a function
+        ("Counted", lambda self: self.check_count()),
     ],
 )
-def test_validator_that_reads_a_field_indirectly(name, hook, expected):
+def test_validator_that_reads_a_field_indirectly(name, hook):
     cls = dataclass(type(name, (Birth,), {"__post_init__": hook, "__module__": __name__}))
     text = error_of(cls, count=0, born=SECRET)
-    assert expected in text
+    assert "hidden" in text
     assert "1984" not in text
 
 
@@ -205,7 +205,7 @@ def test_model_validator_that_builds_a_model_with_the_same_field_name():
 
 
 def test_messages_that_cannot_quote_a_sensitive_field_stay():
-    assert "count must be positive, got 0" in error_of(Line, count=0, card=SECRET)
+    assert "invalid Line: count must be positive" in error_of(Line, count=0, card=SECRET)
     checked = holder("model", "Constant", Annotated[str, AfterValidator(constant)])
     assert "Constant.born: must be an ISO date" in error_of(checked, born=SECRET)
     assert "at most 3 characters" in error_of(

@@ -16,6 +16,8 @@ pytestmark = pytest.mark.unit
 
 @dataclass
 class Receipt:
+    __amends_stable__ = True
+
     cents: int
 
     def __post_init__(self):
