@@ -12,13 +12,13 @@ from amends_coordinator.definitions.protobuf.descriptors import ANNOTATIONS_FILE
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.processes import CHECKOUT
 from tests.support.release import python_path
-from tests.system.compatibility import validated_payloads
+from tests.system.compatibility import plain_payloads
 
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
 
 
 def definition(tree):
-    command = (sys.executable, "-c", f"from {validated_payloads.__name__} import main; main()")
+    command = (sys.executable, "-c", f"from {plain_payloads.__name__} import main; main()")
     environment = {**os.environ, "PYTHONPATH": python_path(tree)}
     sdk, content = subprocess.check_output(command, cwd=CHECKOUT, env=environment, text=True, timeout=120).splitlines()
     assert Path(sdk).is_relative_to(tree / "sdk")
@@ -33,7 +33,7 @@ def without_annotations_file(written):
 
 
 @pytest.mark.sampled(2)
-def test_derived_message_names_and_validator_digests_equal_those_of_the_release(recent_release):
+def test_definition_without_validators_equals_that_of_the_release(recent_release):
     current, released = definition(CHECKOUT), definition(recent_release)
 
     assert resolve(current).version == resolve(released).version

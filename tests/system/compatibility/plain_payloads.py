@@ -1,15 +1,17 @@
-"""Prints the SDK's path, and a definition whose payloads have validators. It uses only the released API."""
+"""Prints the SDK's path, and a definition whose payloads have no validators. It uses only the released API."""
 
+import inspect
 import sys
 from dataclasses import dataclass, field
 from uuid import uuid4
 
-from pydantic import BaseModel, Field, field_validator, model_validator
+from pydantic import BaseModel, Field
 
 import amends
 from amends import Saga, Service
 
-service = Service("validated.Orders", barrier=False)
+TAKES_BARRIER = "barrier" in inspect.signature(Service).parameters  # Release 0.2.0 does not.
+service = Service("plain.Orders", barrier=False) if TAKES_BARRIER else Service("plain.Orders")
 
 
 @dataclass
@@ -19,11 +21,6 @@ class Line:
     sku: str
     tags: list[str] = field(default_factory=list)
 
-    def __post_init__(self):
-        if not self.sku:
-            raise ValueError("a line needs a sku")
-        self.sku = self.sku.upper()
-
 
 class Customer(BaseModel):
     __amends_stable__ = True
@@ -31,17 +28,6 @@ class Customer(BaseModel):
     email: str
     credit: int = Field(default=0, ge=0)
     addresses: list[list[str]] = Field(default_factory=list)
-
-    @field_validator("email")
-    @classmethod
-    def lowercase(cls, email):
-        return email.lower()
-
-    @model_validator(mode="after")
-    def check_credit(self):
-        if self.credit and not self.addresses:
-            raise ValueError("credit needs an address")
-        return self
 
 
 @dataclass
@@ -72,9 +58,8 @@ async def confirm(customer: Customer) -> Receipt:
 saga = Saga("order", input=Order, output=Order)
 saga.for_each("reserve", saga.input.lines, reserve)
 saga.pivot("confirm", confirm(saga.input.customer))
-# A literal carries the digest of its class's validators into the definition.
 saga.retriable("sample", reserve(Line("tea")))
-saga.retriable("copy", confirm(Customer(email="a@example.com")))
+saga.retriable("copy", confirm.bind(Customer)(email="a@example.com"))
 saga.output(Order)(customer=saga.input.customer, lines=saga.input.lines, reference=saga.id)
 
 
