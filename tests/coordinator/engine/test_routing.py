@@ -106,16 +106,18 @@ async def test_every_part_of_a_call_counts(written, read, order, receipt, reason
     assert reason in await route(sender, order, [other], gone=[own], receipt=receipt)
 
 
-async def test_mutable_model_as_a_default_waits_with_advice_that_ends_the_wait():
+async def test_added_default_factory_waits_with_advice_that_ends_the_wait():
     def reader(default):
         return version(line=f"box: Box = {default}", sku="'a', box=Box(size=2)", is_model=True).announcement("other")
 
     sender = version(is_model=True)
     order = "Order(lines={'a': [Line()]})"
     gone = [sender.announcement("own")]
-    assert "Field(default_factory=lambda: Model(...))" in await route(sender, order, [reader("Box(size=1)")], gone=gone)
-    advised = reader("Field(default_factory=lambda: Box(size=1))")
-    assert await route(sender, order, [advised], gone=gone) == ["other"]
+    factory = "Field(default_factory=lambda: Box(size=1))"
+    assert "list it in __amends_stable__" in await route(sender, order, [reader(factory)], gone=gone)
+
+    for advised in ("Box(size=1)", f"{factory}; __amends_stable__ = ('box',)"):
+        assert await route(sender, order, [reader(advised)], gone=gone) == ["other"]
 
 
 async def test_added_timestamp_default_is_served_and_an_added_id_waits():

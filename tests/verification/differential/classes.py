@@ -151,12 +151,17 @@ def draw_edit(dice, schema):
             renamed = {old.name: "f99", "f99": old.name}
         elif edit == "retype":
             new = replace(old, hint=SCALARS["bytes" if "int" in old.hint.key else "int"], default="")
-        elif edit == "default" and "Secret" not in old.hint.text and not _names_class(old.hint):
+        elif edit == "default" and _has_stored_default(old):
             new = replace(old, default=_draw_default(dice, schema, owner, old))
         elif edit == "optional" and old.hint.form not in ("optional", "json"):
             new = replace(old, hint=compound("optional", old.hint))
         own = tuple(new if each is old else each for each in owner.own if each is not old or edit != "remove")
     return Schema(schema | {owner.name: replace(owner, own=own)}), renamed
+
+
+def _has_stored_default(field):
+    """The participant supplies a secret default or a factory's, so an edit of those reaches running sagas."""
+    return "Secret" not in field.hint.text and "lambda" not in field.default and not _names_class(field.hint)
 
 
 def _names_class(hint):

@@ -120,8 +120,8 @@ CLASSES = {
     "dataclass_to_model": Edit(
         {f"@dataclass\nclass {name}:": f"class {name}(BaseModel):" for name in ("Hold", "Approval")}
     ),
-    "edit_validator": Edit(LOG_LINE, "reference", breaks=True),
-    "edit_validator_declared": Edit(LOG_LINE | member("class Reference:", "__amends_version__ = 1"), "reference"),
+    "edit_validator": Edit(LOG_LINE),
+    "edit_validator_declared": Edit(LOG_LINE | member("class Reference:", "__amends_version__ = 1")),
     "tighten_validator": Edit(
         {"ORD-": "ORDER-"} | member("class Reference:", "__amends_version__ = 2"), "reference", breaks=True
     ),

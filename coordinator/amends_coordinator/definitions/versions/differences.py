@@ -66,8 +66,8 @@ class Kind(Enum):
     REPLACED = "lacks the field {field} and has a new one"
     REQUIRED = "requires the field {field}, which the payload lacks"
     COMPUTED = (
-        "computes the default of the field {field}, which the payload lacks (give it a constant default; "
-        "write a Pydantic model as Field(default_factory=lambda: Model(...)))"
+        "computes the default of the field {field}, which the payload lacks (give it a constant default, "
+        "or list it in __amends_stable__ if its factory makes no id)"
     )
     NOT_NULLABLE = "does not accept None in the field {field}"
     MEMBER = "lacks the union member {name} of the field {field}"
