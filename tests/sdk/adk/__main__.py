@@ -7,7 +7,7 @@ from collections import Counter
 
 from tests.sdk.adk.world import replay_command, run_seed
 
-TOTALS = ("committed", "compensated", "answers", "kills", "races", "retries", "unproven", "violations")
+TOTALS = ("committed", "compensated", "answers", "kills", "races", "retries", "violations")
 
 
 def main():

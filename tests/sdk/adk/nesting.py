@@ -1,7 +1,6 @@
 """The places where one agent can run another: tools, nodes, transfers and fields."""
 
 from google.adk.agents import LlmAgent, LoopAgent
-from google.adk.runners import InMemoryRunner
 from google.adk.tools import AgentTool
 from google.adk.workflow import Workflow
 
@@ -16,18 +15,8 @@ def in_workflow(sequence):
 DELEGATE = ("helper", {"request": "go"})
 
 
-def in_own_runner(chat, helper):
-    async def run_helper(request: str):
-        await InMemoryRunner(chat.sequence(helper, name="inner")).run_debug(request, quiet=True)
-
-    run_helper.__name__ = helper.name
-    return agent("boss", DELEGATE, tool=run_helper)
-
-
 PLACES = {
     "agent_tool": lambda chat, helper: agent("boss", DELEGATE, tool=AgentTool(helper)),
-    "no_plugins": lambda chat, helper: agent("boss", DELEGATE, tool=AgentTool(helper, include_plugins=False)),
-    "own_runner": in_own_runner,
     "single_turn": lambda chat, helper: agent("boss", DELEGATE, sub_agents=[helper.clone({"mode": "single_turn"})]),
     "outside_sub_agents": lambda chat, helper: Custom(name="boss", held=[helper]),
     "loop": lambda chat, helper: LoopAgent(name="boss", sub_agents=[helper], max_iterations=2),

@@ -3,9 +3,8 @@
 from dataclasses import dataclass, field
 from uuid import uuid4
 
-from pydantic import BaseModel, Field, SecretStr, field_validator
+from pydantic import BaseModel, field_validator
 
-from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, jobs, record
 
 
@@ -39,36 +38,6 @@ class Bill(BaseModel):
 @jobs.step
 async def settle_bill(request: Bill) -> None:
     record((request.price, request.tip))
-
-
-class Card(BaseModel):
-    number: SecretStr
-    holder: str = "a"
-
-
-CARD = '{"number": "4242"}'
-
-
-@jobs.step
-async def bill_card(request: Card) -> None:
-    record(request.number.get_secret_value())
-
-
-def billing(read):
-    return saga_stage(bill_card, request=lambda state: Card(number=read(state)["number"]), read_only=True)
-
-
-class Parcel(BaseModel):
-    name: str
-    note: str = Field("none", exclude=True)
-
-
-PARCEL = '{"name": "a", "note": "door 7"}'
-
-
-@jobs.step
-async def deliver(request: Parcel) -> None:
-    record(request.note)
 
 
 @dataclass

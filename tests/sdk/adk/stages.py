@@ -2,14 +2,11 @@
 
 from dataclasses import dataclass
 
-from google.adk.agents import LlmAgent
-from google.genai import types
 from pydantic import BaseModel
 
 from amends import Rejected
 from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, agent, jobs, record, work
-from tests.sdk.adk.models import Scripted
 
 
 class Plan(BaseModel):
@@ -35,7 +32,7 @@ def planner(*texts, **options):
 
 
 def stage(name):
-    return saga_stage(work, request=lambda state: Job(name))
+    return saga_stage(work, request=lambda state: Job(name), name=f"work_{name}")
 
 
 def letter(name, *calls, text="", **options):
@@ -45,12 +42,8 @@ def letter(name, *calls, text="", **options):
     ]
 
 
-def asking(job, **options):
-    return saga_stage(work, request=lambda state: Job(job), require_confirmation=True, **options)
-
-
-def buying(name):
-    return saga_stage(work, request=lambda state: Job(name), name=name)
+def asking(job):
+    return saga_stage(work, request=lambda state: Job(job), name=f"work_{job}", require_confirmation=True)
 
 
 def editing(change):
@@ -59,7 +52,3 @@ def editing(change):
 
 def pause():
     return agent("asking", ("approve", {}))
-
-
-def writer(name, text, **options):
-    return LlmAgent(name=name, model=Scripted(script=lambda: [types.Part(text=text())]), output_key="plan", **options)

@@ -1,24 +1,16 @@
 """A sequence matches its required tools exactly, can be copied, and refuses an ADK that it cannot follow."""
 
-import asyncio
-import re
-import subprocess
-import sys
-import threading
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
-import google.adk
 import pytest
 from google.adk.agents import BaseAgent
 from google.adk.tools import FunctionTool, agent_tool
-from google.adk.workflow import _errors
 
-from amends import AmendsError, StepRejected
-from amends.adk import _internals, _self_check, current_saga, saga_stage, saga_tool
-from amends.adk._records.history import ancestors
-from amends.adk._self_check import check_adk
+from amends import StepRejected
+from amends.adk import current_saga, saga_stage, saga_tool
+from amends.adk._session import ancestors
 from tests.sdk.adk.chat import Job, agent, effects, note, with_chat, work
 from tests.sdk.adk.nesting import router
 from tests.sdk.adk.outcomes import COMMITTED
@@ -32,7 +24,7 @@ class Calling(BaseAgent):
     step: Any = work
 
     async def _run_async_impl(self, ctx):
-        await current_saga().call(self.step_name, self.step, Job("own"))
+        await current_saga().call(self.step_name, self.step(Job("own")))
         return
         yield
 
@@ -81,7 +73,7 @@ def own_tool(name, *steps):
                     async with current_saga().effect(step.rstrip("!~"), compensation=method) as effect:
                         effect.reject("no") if step.endswith("!") else effect.done(job)
                 else:
-                    await current_saga().call(step.rstrip("!?"), method, job, read_only="?" in step)
+                    await current_saga().call(step.rstrip("!?"), method(job), read_only="?" in step)
 
     tool.__name__ = name
     return FunctionTool(tool)
@@ -132,7 +124,7 @@ async def test_required_tool_counts_the_step_that_it_made(chat, pauses, place, t
 @with_chat
 async def test_step_of_a_callback_does_not_replace_a_rejected_required_tool(chat, pauses, step):
     async def audit(**_):
-        await current_saga().call(step, note, Job("audit"))
+        await current_saga().call(step, note(Job("audit")))
 
     charge = saga_tool(work, name="charge", abort_on_rejection=False)
     clerk = agent("clerk", ("charge", {"name": "rejected"}), tool=charge, after_tool_callback=audit)
@@ -171,72 +163,3 @@ async def test_deep_copy_runs_with_agents_of_its_own(chat, has_router):
     assert await chat.answer(0) == COMMITTED
     assert effects == ["a", "own", "own", "b", "c"]
     assert len(order.sub_agents[0].model.calls) == 1
-
-
-@pytest.fixture
-def unchecked():
-    check_adk.cache_clear()
-    yield
-    check_adk.cache_clear()
-
-
-TEXTS = sorted({name for name, value in vars(_internals).items() if name.isupper() and name[0] != "_"})
-
-
-@pytest.mark.usefixtures("unchecked")
-@pytest.mark.parametrize("name", [each for each in TEXTS if each not in ("TYPE_CHECKING", "TASK_COMPLETED")])
-def test_self_check_covers_each_text(monkeypatch, name):
-    changed = {"PLACEHOLDER": re.compile(r"<(\w+)>"), "QUESTIONS": (*_internals.QUESTIONS[:2], "changed")}
-    monkeypatch.setattr(_internals, name, changed.get(name, "changed"))
-    with pytest.raises(AmendsError, match="fails its self-check"):
-        check_adk()
-
-
-@pytest.mark.usefixtures("unchecked")
-@pytest.mark.parametrize("name", ["_SingleTurnAgentTool", "_TaskAgentTool", "NodeInterruptedError"])
-@with_chat
-async def test_renamed_class_is_refused_before_any_step(chat, request, name):
-    renamed = (vars(agent_tool) | vars(_errors))[name]
-    request.addfinalizer(lambda: setattr(renamed, "__name__", name))  # `monkeypatch` cannot restore a class's name.
-    renamed.__name__ = "Renamed"
-    with pytest.raises(AmendsError, match="fails its self-check"):
-        await chat.start(chat.sequence(stage("a")))
-    assert effects == []
-    assert chat.values("saga_id") == []
-
-
-@pytest.mark.usefixtures("unchecked")
-@pytest.mark.parametrize(("version", "warnings"), [("2.17.9", 0), ("2.170.0", 1)])
-@with_chat
-async def test_untested_minor_version_warns_once_and_runs(chat, monkeypatch, caplog, version, warnings):
-    monkeypatch.setattr(google.adk, "__version__", version)
-    order = chat.sequence(stage("a"))
-    assert [await chat.start(order), await chat.start(order)] == [COMMITTED] * 2
-    assert [version in each.message for each in caplog.records if each.levelname != "INFO"] == [True] * warnings
-
-
-@pytest.mark.usefixtures("unchecked")
-@with_chat
-async def test_event_loop_runs_during_the_self_check(chat, monkeypatch):
-    loop = asyncio.get_running_loop()
-    has_run = threading.Event()
-
-    async def probe():
-        loop.call_soon_threadsafe(has_run.set)
-        return {"the caller's loop runs": has_run.wait(30)}
-
-    monkeypatch.setattr(_self_check, "_probe", probe)
-    assert await chat.start(chat.sequence(stage("a"))) == COMMITTED
-    assert has_run.is_set()
-
-
-@pytest.mark.exhaustive
-def test_adapter_works_without_the_deprecated_agents():
-    code = """
-import sys
-sys.modules.update({f"google.adk.agents.{each}_agent": None for each in ("loop", "parallel", "sequential")})
-from amends.adk import SagaSequence, _internals, _self_check
-_self_check.check_adk()
-assert not _internals.is_loop(SagaSequence(name="order", coordinator="unset"))
-"""
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -16,7 +16,10 @@ LOOPING = ("repeating", "resuming")
 UNCLEAR = ("equal_stage", "equal_tool", "queue", "shortened", "changing", "filled")
 """Loops over `ITEMS` whose record another program could have left. `apps.py` describes them."""
 ITEMS = "abc"
-DELEGATES = ("agent_tool", "single_turn", "task")
+DELEGATES = ("agent_tool", "single_turn")
+CUSTOM = ("custom", "holding", *RESTARTING, *LOOPING, *UNCLEAR)
+DECLARED_QUESTIONS = ("approved", "wait", "pending")
+"""The agent tree shows these, so a sequence's constructor refuses them below a custom agent."""
 PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
 
 
@@ -51,7 +54,6 @@ class Case:
     streaming: bool
     reuses_ids: bool
     must_fail: bool
-    resume: bool | str
 
 
 class Generator:
@@ -62,17 +64,16 @@ class Generator:
         self.resumable = random.random() < 0.9
         self.failures_left = int(random.random() < 0.25)
         self.must_fail = False
+        self.custom_parents = 0
 
     def case(self, seed):
         tree = Node("sequence", "order", [self.node(2) for _ in range(self.random.randint(1, 3))])
-        if seed % 3 == 2:
-            kind = UNCLEAR[seed // 3 % len(UNCLEAR)]
+        if seed % 6 == 5:
+            kind = UNCLEAR[seed // 6 % len(UNCLEAR)]
             tree.children.insert(0, Node(kind, self.name(kind)))
         streaming = self.random.random() < 0.2
         reuses_ids = self.random.random() < 0.3
-        return Case(
-            tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail, self.random.choice([True, "rerun"])
-        )
+        return Case(tree, self.place, self.resumable, streaming, reuses_ids, self.must_fail)
 
     def name(self, kind):
         return f"{kind}_{next(self.numbers)}"
@@ -80,13 +81,14 @@ class Generator:
     def node(self, depth, looped=False, delegated=False):
         kind = self.random.choice(
             ["model"] * 4
-            + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable)]
-            + [*RESTARTING, *LOOPING] * (depth > 0 and not looped and not delegated)
+            + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable or self.custom_parents > 0)]
+            + [self.random.choice([*RESTARTING, *LOOPING])] * (depth > 0 and not looped and not delegated)
             + list(CONTAINERS) * (depth > 0)
         )
         if kind == "model":
             return self.model(depth, looped, delegated)
         node = Node(kind, self.name(kind))
+        self.custom_parents += kind in CUSTOM
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
             node.iterations = 2
             node.exits = not looped and self.random.random() < 0.5
@@ -98,6 +100,7 @@ class Generator:
         if kind in (*CONTAINERS, *RESTARTING):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]
+        self.custom_parents -= kind in CUSTOM
         return node
 
     def model(self, depth, looped, delegated, transfers=True):
@@ -112,15 +115,14 @@ class Generator:
                 turn[-1].must_fail = self.must_fail
             if any(each.kind == "end_invocation" for each in turn):  # ADK sets the same flag for a credential request.
                 turn = [each for each in turn if each.kind != "login"]
-            tasks = [each for each in turn if each.kind == "task"]
-            node.turns.append(turn := tasks[:1] or turn)  # ADK tells models to call a task alone.
+            node.turns.append(turn)
             self.must_fail = must_fail or any(each.must_fail for each in turn)
             if again := [each for each in turn if each.kind in ("repeat", "twice")]:
                 node.turns.append(again)
         if transfers and depth > 0 and random.random() < 0.15:
             node.turns.append([Call("transfer", self.name("call"), self.model(depth - 1, looped, delegated))])
         if self.place not in ("workflow", "transfer") or delegated:
-            self.must_fail |= any(each.kind in ("single_turn", "task") for turn in node.turns for each in turn)
+            self.must_fail |= any(each.kind == "single_turn" for turn in node.turns for each in turn)
         self.must_fail |= any(each.kind in FAILURES for turn in node.turns for each in turn)
         if delegated or not self.resumable:
             self.must_fail |= any(each.kind in QUESTIONS for turn in node.turns for each in turn)
@@ -138,8 +140,9 @@ class Generator:
             if kind in (None, "agent_tool"):
                 return Call("agent_tool", name, self.node(depth - 1, looped, True))
             return Call(kind, name, self.model(0, looped, delegated, transfers=False))
-        if random.random() < (0.03 if delegated or not self.resumable else 0.35):
-            return Call(random.choice(QUESTIONS), name)
+        if random.random() < (0.03 if delegated or not self.resumable or self.custom_parents else 0.35):
+            kinds = [each for each in QUESTIONS if not (self.custom_parents and each in DECLARED_QUESTIONS)]
+            return Call(random.choice(kinds), name)
         return Call(random.choice(["work", "work", "repeat", "twice", "read", "own"]), name)
 
 

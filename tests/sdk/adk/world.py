@@ -1,13 +1,11 @@
 """Drives one generated app as an unreliable user and an unreliable machine would, and then audits it.
 
-The trees run in both forms of `resume`, with pauses, answers, concurrent answers, repeats, failures, restarts and
-changed choices. A third of them have an ambiguous loop: code that continues midway and code that starts from the top
-would leave the same record.
+The trees run with pauses, answers, concurrent answers, repeats, failures, restarts and changed choices. A sixth of them
+have an ambiguous loop: code that continues midway and code that starts from the top would leave the same record.
 
-* A committed saga must have finished every agent and received every approval. Unless it is unproven, it must have had
-  each intended effect once.
+* A committed saga must have finished every agent, received every approval, and had each intended effect once.
 * Any other saga must leave no effect.
-* A rollback or an unproven commit needs a cause that the test has observed.
+* A rollback needs a cause that the test has observed.
 """
 
 import asyncio
@@ -27,18 +25,16 @@ from google.adk.errors import StaleSessionError
 from google.genai import types
 
 from amends import DriverReplacedError
-from amends.adk import current_saga
+from amends.adk._events import saga_records
 from amends.adk._payloads.arguments import Arguments
-from amends.adk._records.history import records, text_of
-from amends.adk._records.keys import REPEATED
-from amends.adk._run import CURRENT
 from amends.testing import Rehearsal, StuckError, run
 from amends.v1.saga_pb2 import Saga
 from tests.sdk.adk.apps import IDLE_TIMEOUT, WORLD, build_app, service
 from tests.sdk.adk.processes import ADK_WARNINGS, CONFIRMATION, Process, answer, questions_in, stored_session
-from tests.sdk.adk.trees import LOOPING, RESTARTING, UNCLEAR, Generator, calls_of, intended_effects, outline, walk
+from tests.sdk.adk.trees import CUSTOM, Generator, calls_of, intended_effects, outline, walk
 
 MAX_RUNS = 150
+RESTART_REASONS = "started again after|is not among the sequence's agents|never requested or awaited"
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
 SHARED_ARGUMENTS = cache(Arguments)
 """Each run builds its app again. These objects never change, and their schemas are slow to build."""
@@ -54,17 +50,9 @@ class World:
         self.problems = []
         self.effects = {}
         self.mails = {}
-        self.tags = {}
         self.items = {}
         self.database = set()
-        self.checkpoints = set()
-        self.started = set()
         self.queues = {}
-        self.hidden = set()
-        self.kept = set()
-        self.turns = {}
-        self.doubts = set()
-        """What has happened that allows an unproven commit."""
         self.finished = Counter()
         self.counts = Counter()
         self.kills_left = self.random.choice([0, 1, 2, 4])
@@ -98,7 +86,7 @@ class World:
             job.name in each and job.tag in each for each in self.approved()
         ):
             self.problems.append(f"{job} ran without approval")
-        self.check(job.tag == "excluded" or not step.startswith("planned"), f"{job} has lost a field of its plan")
+        self.check(job.tag == "sensitive" or not step.startswith("planned"), f"{job} has lost a field of its plan")
         self.effects[saga_id, step] = job.name
         await self.may_die()
 
@@ -117,47 +105,6 @@ class World:
         self.log.append(message % arguments)
         self.log += traceback.format_exception(options["exc_info"]) if "exc_info" in options else []
 
-    def doubt(self, cause):
-        """Note code that may have chosen twice. "rerun" must roll it back, and the default may commit as unproven."""
-        self.excuses.add(cause)
-        self.doubts |= {cause} if self.case.resume is True else set()
-
-    def skip(self, name):
-        """Skip finished work. The code calls `keep` only if the sequence requires that."""
-        if self.case.resume == "rerun":
-            current_saga().keep(name)
-            self.kept.add(name)
-        else:
-            self.doubts.add("skipped work that was not kept")
-
-    def start(self, name, hides_items):
-        if name in self.started and hides_items:
-            self.doubts.add("a restarted loop whose items only code knows")
-        self.counts[f"restarts of {name}"] += name in self.started
-        self.started.add(name)
-
-    def enter(self, child, position=0):
-        """Note that a custom agent starts a turn. Unless it is declared, a finished one may be taken for it."""
-        ends = [each for each in self.events() if each.author == child.name and each.actions.end_of_agent]
-        is_finished = sum(REPEATED not in (each.custom_metadata or {}) for each in ends) > position
-        is_finished |= child.name in self.delegated and self.counts["kills"] > 0  # Its events are lost.
-        is_declared = self.case.resume == "rerun" and child.name not in self.kept
-        node = next((each for each, _ in walk(self.case.tree) if each.name == child.name), None)
-        if is_finished and not is_declared and (node is None or intended_effects(node)):
-            self.doubts.add("an undeclared custom agent started a finished turn with an effect again")
-        if node and not is_declared and self.has_unfinished_results(node):
-            self.doubts.add("an undeclared custom agent missed the earlier results of an unfinished turn")
-
-    def has_unfinished_results(self, node):
-        names = {each.name for each, _ in walk(node)}
-        found = False
-        for event in self.events():
-            if event.author == node.name and event.actions.end_of_agent:
-                found = False
-            elif event.author in names or event.author.rpartition("_")[0] in names:  # a planner or a loop's last agent
-                found |= bool(text_of(event) or event.get_function_responses())
-        return found
-
     def resumes(self, context):
         return context.get_invocation_context().is_resumable
 
@@ -165,7 +112,7 @@ class World:
         """Return what a custom agent chooses. A fickle one chooses differently after each crash."""
         changes = self.counts["kills"] * self.is_fickle
         if changes:
-            self.doubt("another choice after a crash")
+            self.excuses.add("another choice after a crash")
         return f"k{changes}"
 
     def tag(self, name, context):
@@ -179,18 +126,10 @@ class World:
             return next(call.args["request"] for call in calls if context.branch.endswith(f"@{call.id}"))
         return "t"
 
-    def iteration(self, name, item, ended, responses):
+    def iteration(self, name, ended):
         """Return what a model works on. Outside a `LoopAgent`, it makes the same calls if its turn runs again."""
         is_looped = any(each.name == name and times > 1 for each, times in walk(self.case.tree))
-        item = item or (ended if is_looped else 0)
-        is_rerun = (found := CURRENT.get()) and found.restarts.reruns.active
-        if is_rerun and isinstance(item, int) and item and (name, item) not in self.started:
-            self.excuses.add("a model counted a repeated turn as its next iteration")
-        self.started.add((name, item))
-        if is_rerun and self.case.resume is True and responses and name in self.hidden and self.turns.get(name) != item:
-            self.excuses.add("a loop from the top continued an unfinished turn with another hidden item")
-        self.turns |= {} if responses else {name: item}
-        return item
+        return ended if is_looped else 0
 
     def is_waiting(self, name):
         asked = {each.id for each in questions_in(each for each in self.events() if each.author == name)}
@@ -266,6 +205,7 @@ class World:
     async def send(self, process, parts, on_event):
         runner = process.runner(build_app(self, process.client), self.case.resumable)
         self.log.append(f"run {[each.text or each.function_response.id for each in parts]}")
+        self.counts["runs"] += 1
         config = RunConfig(streaming_mode=StreamingMode.SSE if self.case.streaming else StreamingMode.NONE)
         events = runner.run_async(
             user_id="u",
@@ -277,7 +217,7 @@ class World:
         await process.consume(events, on_event)
 
     async def send_twice(self, rehearsal, parts):
-        """Send one message to two processes at about the same time. One of them must finish its run."""
+        """Send one message to two processes at about the same time. If both stop, a later one resumes."""
 
         async def send(delay_s, lag_s):
             await asyncio.sleep(delay_s)
@@ -291,7 +231,7 @@ class World:
         self.kills_left = 0
         choose = self.random.choice
         runs = [send(delay_s, choose([0, 0.01, 1])) for delay_s in (0, choose([0.005, 0.025, 0.5, 1.5, 3.5]))]
-        self.check(any(await asyncio.gather(*runs)), "neither of two concurrent runs finished")
+        self.stopped = not any(await asyncio.gather(*runs))
         self.kills_left = kills_left
 
     async def drive(self, rehearsal):
@@ -316,8 +256,8 @@ class World:
 
     async def retry(self, rehearsal):
         """Repeat an interrupted invocation that ADK cannot resume, once its saga has an outcome."""
-        found = records(self.events(), "order")
-        if self.case.place != "root" or not found or found[0].ended:
+        found = saga_records(self.events())
+        if self.case.place != "root" or not found or found[0].end:
             return False
         await rehearsal.settled(found[0].saga_id)
         self.process = Process(rehearsal, self.store)
@@ -344,16 +284,11 @@ class World:
         self.check(list(self.mails.values()) in ([mails, []] if may_be_unsent else [mails]), f"mails: {self.mails}")
         if status == "compensated":
             self.check(not effects, f"effects remain after the rollback: {effects}")
-            self.excuse_unclear_loop(state.get("saga_reason") or "")
-            self.excuse_equal_stages(state.get("saga_reason") or "")
-            self.excuse_endless_question(state.get("saga_reason") or "")
+            self.excuse_refusal(state.get("saga_reason") or "")
             self.check(self.excuses, f"it rolled back for no reason: {state.get('saga_reason')}")
             return status
-        is_unproven = orders[0].unproven
-        self.check(state["saga_status"] == "running" or state["saga_unproven"] == is_unproven, "saga_unproven is wrong")
-        self.check(self.doubts or not is_unproven, "it is unproven for no reason")
-        self.counts["unproven"] += is_unproven
-        self.check_effects(effects, is_unproven)
+        self.check(not orders[0].unproven, "the commit rests on an assumption")
+        self.check_effects(effects)
         self.check(not self.excuses & {"planted failure", "decline"}, f"it committed after {self.excuses}")
         self.check(not self.open_questions(), "it committed with an open question")
         for node, times in walk(self.case.tree):
@@ -362,40 +297,18 @@ class World:
             self.check(self.counts["next"], "the agent after the sequence never ran")
         return status
 
-    def check_effects(self, effects, is_unproven):
-        """A plain commit has each intended effect once. An unproven one may differ only below a custom agent."""
+    def check_effects(self, effects):
         intended = intended_effects(self.case.tree)
-        nodes = [each for each, _ in walk(self.case.tree)]
-        wrong = (effects - intended) + (intended - effects)
-        for node in nodes:
-            if is_unproven and node.kind in UNCLEAR:
-                wrong -= Counter({name: count for name, count in wrong.items() if name.startswith(node.name)})
-            elif is_unproven and node.kind in RESTARTING and self.doubts & self.excuses:  # It may only add effects.
-                wrong -= Counter({name: (effects - intended)[name] for name in intended_effects(node)})
-        self.check(not wrong, f"extra effects: {effects - intended}; missing: {intended - effects}")
+        self.check(effects == intended, f"extra effects: {effects - intended}; missing: {intended - effects}")
 
-    def excuse_unclear_loop(self, reason):
-        """A restarted `UNCLEAR` loop may roll back. "filled" with the default must not, as in earlier releases."""
-        node = self.case.tree.children[0]
-        if node.kind not in UNCLEAR or (node.kind, self.case.resume) == ("filled", True):
-            return
-        causes = (node.name, "did not repeat or keep", "pop from empty list")
-        if self.counts[f"restarts of {node.name}"] and any(each in reason for each in causes):
-            self.excuses.add("an unclear loop")
-
-    def excuse_equal_stages(self, reason):
-        """A stage makes one request for every item. If only code knows the item, no record tells two turns apart."""
-        for loop in (each for each, _ in walk(self.case.tree) if self.counts[f"restarts of {each.name}"]):
-            below = [each for each, _ in walk(loop)]
-            has_stage = any(each.kind in ("stage", "planned") for each in below)
-            is_hidden = loop.kind in LOOPING and any(each.name in self.hidden for each in below)
-            if has_stage and is_hidden and re.match(f"{loop.name} started again.* repeats the (request|work)", reason):
-                self.excuses.add("equal stages in a loop whose items only code knows")
-
-    def excuse_endless_question(self, reason):
-        """An undeclared loop from the top gives each answer to its first item, if it restarts after its last one."""
-        if "asks again after each answer" in reason and self.case.resume is True and self.doubts:
-            self.excuses.add("a loop that would ask forever")
+    def excuse_refusal(self, reason):
+        """Allow a rollback that the reference documents, if the tree and the run have its cause."""
+        has_custom_agent = any(each.kind in CUSTOM for each, _ in walk(self.case.tree))
+        is_resumed = self.counts["runs"] > 1
+        if has_custom_agent and is_resumed and re.search(RESTART_REASONS, reason):
+            self.excuses.add("a custom agent that started again")
+        if has_custom_agent and "started while a question" in reason:
+            self.excuses.add("a custom agent that ignored a pause")
 
     def check(self, holds, problem):
         if not holds:
@@ -425,7 +338,7 @@ def run_seed(seed):
         with (
             warnings.catch_warnings(),
             patch.object(logging.getLogger("amends.adk"), "warning", world.warn),
-            patch("amends.adk._records.steps.Arguments", SHARED_ARGUMENTS),
+            patch("amends.adk._steps.Arguments", SHARED_ARGUMENTS),
         ):
             warnings.filterwarnings("ignore", ADK_WARNINGS)
             run(scenario, seed=seed, longest=timedelta(hours=3))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 
 from amends.errors import CoordinatorUnavailableError
@@ -22,12 +22,6 @@ class KnownSteps:
     def __init__(self) -> None:
         self.listener: Callable[[str], None] | None = None
         """Called with each accepted step, in the task that accepts it."""
-        self.validator: Callable[[str], None] | None = None
-        """Called with each step before its request is sent. It raises to refuse the step."""
-        self.recorder: Callable[[str], Awaitable[None]] | None = None
-        """Awaited with each step that has succeeded, before the code that requested it continues."""
-        self.is_assumed = False
-        """Whether a step was accepted only on an assumption, which makes a commit unproven."""
         self.read_only: set[str] = set()
         """The read-only steps of this run and earlier ones."""
         self._accepted: set[str] = set()
@@ -50,15 +44,9 @@ class KnownSteps:
             if self.listener:
                 self.listener(name)
 
-    async def record(self, name: str) -> None:
-        if self.recorder:
-            await self.recorder(name)
-
     @contextmanager
     def requesting(self, name: str, *, read_only: bool, may_outlive: bool) -> Generator[None]:
         """Mark a step as running. `may_outlive` says that it can still take effect after the block is interrupted."""
-        if self.validator:
-            self.validator(name)
         if read_only:
             self.read_only.add(name)
 

@@ -95,13 +95,13 @@ def _dicts(value: Any) -> Iterator[dict[str, Any]]:
             value = json.loads(without_fence(value))
     if value.__class__ is dict:
         yield value
-    for element in _elements(value):
+    for element in elements_of(value):
         yield from _dicts(element)
 
 
 def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
     """Yield the name and JSON of each field at any depth, and whether that may be its default."""
-    parts = _elements(value)
+    parts = elements_of(value)
     if isinstance(value, Message):
         given = {field.name: content for field, content in value.ListFields()}
         yield from ((name, None, True) for name in value.DESCRIPTOR.fields_by_name if name not in given)
@@ -116,7 +116,8 @@ def _fields(value: Any) -> Iterator[tuple[str, object, bool]]:
         yield from _fields(inner)
 
 
-def _elements(value: Any) -> list[Any]:
+def elements_of(value: Any) -> list[Any]:
+    """Return what a mapping or a collection holds, and nothing for any other value."""
     if isinstance(value, Mapping):
         return list(cast("Mapping[object, object]", value).values())
     is_collection = isinstance(value, Sequence | Set) and not isinstance(value, str | bytes | bytearray)

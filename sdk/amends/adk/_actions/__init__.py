@@ -1,1 +1,0 @@
-"""The stages and tools that call a saga's steps, and their approvals."""

@@ -1,1 +1,0 @@
-"""Tracks the session state that the code above a sequence gives to each saga."""

@@ -1,1 +1,0 @@
-"""What outlives a process: session events, step names and stored responses. Later releases must read them."""

@@ -1,1 +1,0 @@
-"""Corrects ADK's resumes and routing, and finds the failures that ADK hides."""

@@ -1,1 +1,0 @@
-"""Replays finished turns and steps for restarted code inside a sequence. `_restarts` judges that code."""

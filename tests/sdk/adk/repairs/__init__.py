@@ -1,1 +1,0 @@
-"""ADK's routing, and the failures that ADK hides."""

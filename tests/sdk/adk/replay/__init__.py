@@ -1,1 +1,0 @@
-"""What a restarted custom agent sees of its finished turns."""
