@@ -16,8 +16,8 @@ from tests.support.release import call_under, python_path, release_fixtures_sinc
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.races import node_process
 from tests.support.waiting import eventually
-from tests.system.compatibility import stored_files
-from tests.system.compatibility.stored_files import CARD, approval
+from tests.system.compatibility import application_tables
+from tests.system.compatibility.approvals import CARD, approval, queue_start, start_approval
 
 pytestmark = [pytest.mark.compatibility, pytest.mark.slow]
 
@@ -36,7 +36,7 @@ async def assert_delivers_event(url):
 @pytest.mark.sampled(2)
 async def test_event_in_a_releases_outbox_is_delivered(each_release, tmp_path):
     url = f"sqlite:///{tmp_path / 'shop.db'}"
-    await call_under(each_release, stored_files.publish_event, url)
+    await call_under(each_release, application_tables.publish_event, url)
 
     await assert_delivers_event(url)
 
@@ -44,7 +44,7 @@ async def test_event_in_a_releases_outbox_is_delivered(each_release, tmp_path):
 @mysql.ONLY
 @pytest.mark.parametrize("later_release", release_fixtures_since("release_0_11_0"), indirect=True)
 async def test_event_in_a_releases_outbox_on_mysql_is_delivered(later_release, postgres_database):
-    await call_under(later_release, stored_files.publish_event, postgres_database)
+    await call_under(later_release, application_tables.publish_event, postgres_database)
 
     await assert_delivers_event(postgres_database)
 
@@ -63,7 +63,7 @@ def is_empty(engine):
 @pytest.mark.sampled(2)
 async def test_start_in_a_releases_outbox_runs_its_saga(later_release, tmp_path):
     url = f"sqlite:///{tmp_path / 'shop.db'}"
-    await call_under(later_release, stored_files.queue_start, url)
+    await call_under(later_release, queue_start, url)
 
     with outside_engine(url) as engine:
         async with in_process_coordinator(tmp_path) as node, outbox.Relay(sessionmaker(engine), client=node.client):
@@ -75,13 +75,13 @@ async def test_start_in_a_releases_outbox_runs_its_saga(later_release, tmp_path)
 @pytest.mark.exhaustive
 async def test_django_tables_of_a_release_migrate_and_keep_their_rows(recent_release, tmp_path):
     path = tmp_path / "shop.db"
-    applied = await call_under(recent_release, stored_files.migrate_django, path)
-    await call_under(recent_release, stored_files.publish_event, f"sqlite:///{path}")
+    applied = await call_under(recent_release, application_tables.migrate_django, path)
+    await call_under(recent_release, application_tables.publish_event, f"sqlite:///{path}")
 
-    upgraded = await call_under(CHECKOUT, stored_files.migrate_django, path)
+    upgraded = await call_under(CHECKOUT, application_tables.migrate_django, path)
 
     assert upgraded[: len(applied)] == applied
-    assert upgraded == await call_under(CHECKOUT, stored_files.migrate_django, tmp_path / "new.db")
+    assert upgraded == await call_under(CHECKOUT, application_tables.migrate_django, tmp_path / "new.db")
     await assert_delivers_event(f"sqlite:///{path}")
 
 
@@ -101,7 +101,7 @@ async def test_key_file_and_auth_file_of_a_release_open_its_encrypted_ledger(lat
     encrypted = {"AMENDS_ENCRYPTION_KEY_FILE": str(key_file)}
 
     async with node_process(tmp_path, url, PYTHONPATH=python_path(later_release), **encrypted) as old:
-        await call_under(later_release, stored_files.start_approval, old.address)
+        await call_under(later_release, start_approval, old.address)
     assert not any(CARD.number.encode() in file.read_bytes() for file in tmp_path.glob("ledger.db*") if file.is_file())
 
     async with (

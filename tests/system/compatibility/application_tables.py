@@ -1,29 +1,11 @@
-"""Programs that leave data in an application's database, or an encrypted saga in a ledger."""
+"""Programs that create and fill the tables of amends in an application's database."""
 
 import asyncio
-from dataclasses import dataclass
 
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
-from amends import Saga, SagaClient, outbox
-
-
-@dataclass
-class Card:
-    number: str
-
-
-CARD = Card("canary-card")
-
-approval = Saga("approval", input=Card, output=Card)
-approval.wait_for("approved", Card)
-approval.output(Card)(number=approval.input.number)
-
-
-async def start_approval(address):
-    async with SagaClient(address) as client:
-        await client.start(approval, CARD, saga_id="s")
+from amends import outbox
 
 
 def with_outbox(url, write):
@@ -38,10 +20,6 @@ async def publish_event(url):
     with_outbox(
         url, lambda session: outbox.publish("orders", "o-1", b"paid", content_type="text/plain", session=session)
     )
-
-
-async def queue_start(url):
-    with_outbox(url, lambda session: outbox.start_saga(approval, CARD, saga_id="s", session=session))
 
 
 async def migrate_django(path):
