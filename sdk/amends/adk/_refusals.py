@@ -44,8 +44,12 @@ def check_agents(agents: list[BaseAgent]) -> None:
         for tool in tools_of(agent):
             check_tool(tool)
 
-    for parent in filter(is_custom, descendants(agents)):
-        if asker := _asker_among(parent.sub_agents):
+    for parent in descendants(agents):
+        if getattr(parent, "mode", None) == "single_turn" and (asker := _asker_among([parent])):
+            raise DefinitionError(
+                f'{asker} can pause, and a saga cannot resume the single-turn agent {parent.name}: set mode="chat"'
+            )
+        if is_custom(parent) and (asker := _asker_among(parent.sub_agents)):
             raise DefinitionError(
                 f"{asker} can pause, and the custom agent {parent.name} would then start again and may mean other "
                 f"work: {USE_ADK_PARENTS}, or ask before {parent.name}"

@@ -66,8 +66,12 @@ def _claim_finished_steps(run: Run, events: list[Event]) -> None:
             place = (event.author, event.branch or "")
             finished.add(stage_digest(*place, run.stage_turns[place]))
             run.stage_turns[place] += 1
-        if not (event.actions.requested_tool_confirmations or event.actions.requested_auth_configs):
-            run.steps.saga.keep(*listed_steps(changes_of(event)))
+
+        # One event holds the results of parallel calls. A call that asks for something will run again.
+        asking = {*event.actions.requested_tool_confirmations, *event.actions.requested_auth_configs}
+        for step, call_id in listed_steps(changes_of(event)).items():
+            if not asking or (call_id and call_id not in asking):
+                run.steps.saga.keep(step)
     run.steps.saga.keep(*(step for step in run.steps.requests if call_of(step) in finished))
     run.steps.known.listener = run.note_step
 

@@ -43,10 +43,12 @@ async def hand_over(sequence: BaseAgent, node: Context, node_input: object) -> b
 
     events = invocation_events(ctx)
     recipients = _askers(sequence.root_agent, events)
-    if not recipients and not _has_saga(sequence, events):
-        recipients = [_Recipient(_innermost_router(sequence), None)]
-    # ADK does not restore the branch that a `ParallelAgent` has given the sequence.
-    if all(agent.name == sequence.name and is_within(ctx.branch, branch) for agent, branch in recipients):
+    if not recipients:
+        starts = [record.start for record in saga_records(events) if record.start.author == sequence.name]
+        router = _Recipient(_innermost_router(sequence), None)
+        recipients = [_Recipient(sequence, starts[-1].branch) if starts else router]
+    # The runner may have chosen the branch of an agent inside the sequence, or lost that of a `ParallelAgent` above it.
+    if all(agent.name == sequence.name and (ctx.branch or "") == (branch or "") for agent, branch in recipients):
         return False
 
     trunk = "" if ctx.branch else None

@@ -30,7 +30,7 @@ def own_records(sequence: BaseAgent, ctx: InvocationContext) -> list[SagaRecord]
     return [
         record
         for record in saga_records(invocation_events(ctx))
-        if (record.start.author, record.start.branch) == (sequence.name, ctx.branch)
+        if (record.start.author, record.start.branch or "") == (sequence.name, ctx.branch or "")
         and path in ("", record.start.node_info.path)
     ]
 

@@ -51,6 +51,7 @@ class Watcher(BasePlugin):
         """Events for the sequence to yield. Each records that a custom agent in a `ParallelAgent` has finished."""
         self._run = run
         self._turns: list[_Turn] = []
+        self._started: set[tuple[str, str, str | None]] = set()
         self._streaming: set[tuple[str, str, str | None]] = set()
         """The author, invocation and branch of each partial response that no complete one has followed."""
 
@@ -59,7 +60,9 @@ class Watcher(BasePlugin):
         self._ended_earlier = {name for name, has_ended in run.ctx.end_of_agents.items() if has_ended}
         acts = {event.author: event for event in earlier if event.content or event.actions.end_of_agent}
         self._begun_earlier = acts.keys() - {USER, run.sequence.name}
-        self._answered_earlier = {name for name, act in acts.items() if text_of(act) and not act.get_function_calls()}
+        askers = {call.event.author for call in tool_calls(earlier) if call.is_question and not call.is_done}
+        speakers = {name for name, act in acts.items() if text_of(act) and not act.get_function_calls()}
+        self._answered_earlier = speakers - askers
         """The agents for which a crash came between their last text and their end. ADK asks their model again."""
 
     async def observe(self, event: Event, *, can_pause: bool) -> None:
@@ -149,6 +152,7 @@ class Watcher(BasePlugin):
         except DefinitionError as error:
             await run.fail(error)
         if not is_transfer:
+            self._forget_last_turn(agent, callback_context.get_invocation_context())
             await run.fail(self._start_problem(agent, callback_context))
         await run.fail(self._restart_problem(agent))
 
@@ -157,11 +161,20 @@ class Watcher(BasePlugin):
         self._turns.append(_Turn(agent, callback_context))
         return SKIP if run.failure else None
 
+    def _forget_last_turn(self, agent: BaseAgent, ctx: InvocationContext) -> None:
+        """If a custom agent runs a `ParallelAgent` twice, ADK would skip the sub-agents, which have ended once."""
+        place = (agent.name, ctx.invocation_id, ctx.branch)
+        if place in self._started:
+            for below in descendants([agent]):
+                ctx.set_agent_state(below.name)
+        self._started.add(place)
+
     def _start_problem(self, agent: BaseAgent, context: Context) -> str:
         run = self._run
         if context.session is run.ctx.session and context.node_path != (run.ctx.node_path or ""):
             return runs_as_a_node(agent)
-        if questions := run.open_questions(context.branch):
+        is_in_tool = CALL.get(None) is not None  # A model can call a tool and ask a question at once.
+        if not is_in_tool and (questions := run.open_questions(context.branch)):
             return f"{agent.name} started while a question of {questions[0].event.author} was open: {USE_ADK_PARENTS}"
         return ""
 

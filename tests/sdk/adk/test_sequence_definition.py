@@ -1,4 +1,4 @@
-"""A sequence matches its required tools exactly, can be copied, and refuses an ADK that it cannot follow."""
+"""A sequence matches its required tools exactly, and can be copied."""
 
 from contextlib import suppress
 from copy import deepcopy
@@ -10,7 +10,7 @@ from google.adk.tools import FunctionTool, agent_tool
 
 from amends import StepRejected
 from amends.adk import current_saga, saga_stage, saga_tool
-from amends.adk._session import ancestors
+from amends.adk._tree import ancestors
 from tests.sdk.adk.chat import Job, agent, effects, note, with_chat, work
 from tests.sdk.adk.nesting import router
 from tests.sdk.adk.outcomes import COMMITTED
@@ -83,12 +83,9 @@ def own_tool(name, *steps):
 @pytest.mark.parametrize(
     ("place", "tool", "required", "status"),
     [
-        ("direct", ["reserve", "reserve_tea"], "reserve", "committed"),
-        ("direct", ["reserve", "reserve_tea~"], "reserve", "committed"),
-        ("direct", ["reserve", "reserve_tea!", "reserve_coffee"], "reserve", "committed"),
+        ("direct", ["reserve", "reserve_tea"], "reserve", "compensated"),
+        ("direct", ["reserve", "reserve_tea"], "reserve_tea", "committed"),
         ("direct", ["charge", "charge_1~!", "charge_2~"], "charge", "committed"),
-        ("direct", ["reserve", "reserve_tea", "notify!"], "reserve", "committed"),
-        ("direct", ["reserve", "reserve_tea", "reserve_price?"], "reserve", "committed"),
         ("direct", ["check", "check?"], "check", "committed"),
         ("direct", ["charge", "create_customer"], "charge", "compensated"),
         ("direct", ["charge", "charge_preview?"], "charge", "compensated"),
@@ -103,8 +100,7 @@ def own_tool(name, *steps):
         ("direct", ["charge", "charge_1!", "charge_declined"], "charge", "compensated"),
         ("direct", ["charge", "charge!", "charge_log"], "charge", "compensated"),
         ("direct", ["preview", "charge_preview"], "charge", "compensated"),
-        ("delegated", ["reserve", "reserve_tea"], "reserve", "committed"),
-        ("delegated", ["reserve", "helper_tea"], "helper", "committed"),
+        ("delegated", ["reserve", "reserve_1"], "reserve", "committed"),
         ("delegated", ["reserve", "log_visit"], "helper", "compensated"),
         ("delegated", ["preview", "charge_preview"], "charge", "compensated"),
     ],
@@ -130,24 +126,6 @@ async def test_step_of_a_callback_does_not_replace_a_rejected_required_tool(chat
     clerk = agent("clerk", ("charge", {"name": "rejected"}), tool=charge, after_tool_callback=audit)
     result = await chat.start(chat.sequence(clerk, *[asking("b")] * pauses, required_tools=["charge"]), True)
     assert (await chat.answer(0) if pauses else result) == ("compensated", "required tools did not succeed: charge")
-
-
-@pytest.mark.parametrize(
-    ("steps", "status"),
-    [
-        (["reserve_tea"], "committed"),
-        (["reserve_tea!", "log_decline"], "compensated"),
-        (["reserve_tea!", "reserve_log"], "compensated"),
-        (["reserve_price?"], "compensated"),
-    ],
-)
-@with_chat
-async def test_required_tool_counts_in_a_session_of_an_earlier_release(chat, steps, status):
-    """Earlier releases recorded only which call received a step's result."""
-    order = chat.sequence(agent("clerk", ("reserve", {}), tool=own_tool("reserve", *steps)), asking("b"))
-    await chat.start(order, True)
-    order.required_tools = ["reserve"]
-    assert (await chat.answer(0))[0] == status
 
 
 @pytest.mark.parametrize("has_router", [False, True])

@@ -19,7 +19,7 @@ ITEMS = "abc"
 DELEGATES = ("agent_tool", "single_turn")
 CUSTOM = ("custom", "holding", *RESTARTING, *LOOPING, *UNCLEAR)
 DECLARED_QUESTIONS = ("approved", "wait", "pending")
-"""The agent tree shows these, so a sequence's constructor refuses them below a custom agent."""
+"""The agent tree shows these, so a sequence's constructor refuses them below a custom or single-turn agent."""
 PLACES = ("root", "root", "sequential", "parallel", "loop", "workflow", "workflow", "transfer")
 
 
@@ -64,7 +64,7 @@ class Generator:
         self.resumable = random.random() < 0.9
         self.failures_left = int(random.random() < 0.25)
         self.must_fail = False
-        self.custom_parents = 0
+        self.unresumable_parents = 0
 
     def case(self, seed):
         tree = Node("sequence", "order", [self.node(2) for _ in range(self.random.randint(1, 3))])
@@ -81,14 +81,14 @@ class Generator:
     def node(self, depth, looped=False, delegated=False):
         kind = self.random.choice(
             ["model"] * 4
-            + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable or self.custom_parents > 0)]
+            + ["stage", "planned", "asking"][: 3 - (delegated or not self.resumable or self.unresumable_parents > 0)]
             + [self.random.choice([*RESTARTING, *LOOPING])] * (depth > 0 and not looped and not delegated)
             + list(CONTAINERS) * (depth > 0)
         )
         if kind == "model":
             return self.model(depth, looped, delegated)
         node = Node(kind, self.name(kind))
-        self.custom_parents += kind in CUSTOM
+        self.unresumable_parents += kind in CUSTOM
         if kind == "loop":  # An escalation ends every enclosing loop, so only an outermost one uses it.
             node.iterations = 2
             node.exits = not looped and self.random.random() < 0.5
@@ -100,7 +100,7 @@ class Generator:
         if kind in (*CONTAINERS, *RESTARTING):
             looped |= kind == "loop"
             node.children = [self.node(depth - 1, looped, delegated) for _ in range(self.random.randint(1, 3))]
-        self.custom_parents -= kind in CUSTOM
+        self.unresumable_parents -= kind in CUSTOM
         return node
 
     def model(self, depth, looped, delegated, transfers=True):
@@ -139,9 +139,12 @@ class Generator:
             kind = random.choice(DELEGATES) if not delegated and random.random() < (1 if has_nodes else 0.1) else None
             if kind in (None, "agent_tool"):
                 return Call("agent_tool", name, self.node(depth - 1, looped, True))
-            return Call(kind, name, self.model(0, looped, delegated, transfers=False))
-        if random.random() < (0.03 if delegated or not self.resumable or self.custom_parents else 0.35):
-            kinds = [each for each in QUESTIONS if not (self.custom_parents and each in DECLARED_QUESTIONS)]
+            self.unresumable_parents += 1
+            helper = self.model(0, looped, delegated, transfers=False)
+            self.unresumable_parents -= 1
+            return Call(kind, name, helper)
+        if random.random() < (0.03 if delegated or not self.resumable or self.unresumable_parents else 0.35):
+            kinds = [each for each in QUESTIONS if not (self.unresumable_parents and each in DECLARED_QUESTIONS)]
             return Call(random.choice(kinds), name)
         return Call(random.choice(["work", "work", "repeat", "twice", "read", "own"]), name)
 

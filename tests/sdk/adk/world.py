@@ -35,6 +35,7 @@ from tests.sdk.adk.trees import CUSTOM, Generator, calls_of, intended_effects, o
 
 MAX_RUNS = 150
 RESTART_REASONS = "started again after|is not among the sequence's agents|never requested or awaited"
+INTERRUPTION_REASONS = "an earlier call in this invocation has no response|ended before its call|again after its answer"
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
 SHARED_ARGUMENTS = cache(Arguments)
 """Each run builds its app again. These objects never change, and their schemas are slow to build."""
@@ -303,12 +304,18 @@ class World:
 
     def excuse_refusal(self, reason):
         """Allow a rollback that the reference documents, if the tree and the run have its cause."""
-        has_custom_agent = any(each.kind in CUSTOM for each, _ in walk(self.case.tree))
-        is_resumed = self.counts["runs"] > 1
-        if has_custom_agent and is_resumed and re.search(RESTART_REASONS, reason):
-            self.excuses.add("a custom agent that started again")
-        if has_custom_agent and "started while a question" in reason:
-            self.excuses.add("a custom agent that ignored a pause")
+        nodes = [each for each, _ in walk(self.case.tree)]
+        kinds = {each.kind for node in nodes for each in (node, *calls_of(node))}
+        is_custom = not kinds.isdisjoint(CUSTOM)
+        is_interrupted = self.counts["kills"] or self.counts["stops"] or self.counts["races"]
+        causes = {
+            RESTART_REASONS: is_custom and self.counts["runs"] > 1,
+            "started while a question": is_custom,
+            "only a callback's values": "filled" in kinds,
+            "a node that a tool runs has paused|paused inside an AgentTool or a node": "single_turn" in kinds,
+            INTERRUPTION_REASONS: is_interrupted,
+        }
+        self.excuses |= {pattern for pattern, has_cause in causes.items() if has_cause and re.search(pattern, reason)}
 
     def check(self, holds, problem):
         if not holds:

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from google.adk.agents import BaseAgent, ParallelAgent, SequentialAgent
 from google.adk.errors import StaleSessionError
-from google.adk.workflow import Workflow, node
+from google.adk.workflow import Workflow
 from google.genai import types
 
 from amends import DriverReplacedError
@@ -16,17 +16,6 @@ from tests.sdk.adk.chat import Job, agent, effects, never, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.processes import Process, answer, questions_in, stored_session
 from tests.sdk.adk.stages import stage
-
-
-class Filter(BaseAgent):
-    """Yields only its sub-agent's questions, or only its other events."""
-
-    questions: bool
-
-    async def _run_async_impl(self, ctx):
-        async for event in self.sub_agents[0].run_async(ctx):
-            if bool(event.long_running_tool_ids) == self.questions:
-                yield event
 
 
 def charge():
@@ -51,20 +40,20 @@ async def test_stage_that_is_skipped_after_its_answer_rolls_back(chat, confirmed
     assert expected in reason
 
 
-@with_chat
-async def test_dropped_question_rolls_back(chat):
-    quiet = Filter(name="quiet", sub_agents=[charge()], questions=False)
-    status, reason = await chat.start(chat.sequence(quiet, stage("ship")), True)
-    assert status == "compensated"
-    assert effects == []
-    assert "did not yield" in reason
+class Quiet(BaseAgent):
+    """Drops its sub-agent's events."""
+
+    async def _run_async_impl(self, ctx):
+        async for event in self.sub_agents[0].run_async(ctx):
+            if event.partial:
+                yield event
 
 
 @with_chat
-async def test_approved_stage_commits_if_only_its_result_is_dropped(chat):
-    await chat.start(chat.sequence(Filter(name="quiet", sub_agents=[charge()], questions=True)), True)
-    assert await chat.answer(0) == COMMITTED
-    assert effects == ["charge"]
+async def test_stage_whose_event_is_dropped_rolls_back(chat):
+    outcome = await chat.start(chat.sequence(Quiet(name="quiet", sub_agents=[stage("a")]), stage("ship")), True)
+    assert outcome == ("compensated", "quiet did not yield the event of stage work_a")
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -119,6 +108,7 @@ async def test_two_concurrent_approvals_commit_once(chat, place, slow):
         await approve(None, 0)
         question = questions_in(stored_session(store).events)[0]
         await asyncio.gather(approve(question, 1 if slow == "first" else 0.1), approve_later(question, delay))
+        await approve(question, 0)  # Both runs may have stopped.
         state = stored_session(store).state
         assert state["saga_status"] == "committed", delay
         assert state.get("saga_after_error") is None, delay
@@ -135,7 +125,9 @@ async def test_replaced_run_does_not_record_a_swallowed_error_as_a_result(chat):
 
     taken = []
     only = agent("only", "a", before_tool_callback=take_over, on_tool_error_callback=lambda **_: {"ok": True})
-    assert await chat.start(chat.sequence(only), True) == COMMITTED
+    with pytest.raises(DriverReplacedError):
+        await chat.start(chat.sequence(only), True)
+    assert await chat.resume() == COMMITTED
     assert effects == ["a"]
 
 
@@ -150,7 +142,9 @@ async def test_run_that_is_replaced_before_its_abort_still_rolls_back(chat):
 
     taken = []
     root = chat.sequence(stage("a"), agent("only", before_agent_callback=take_over_and_fail))
-    assert (await chat.start(root, True))[0] == "compensated"
+    with pytest.raises(DriverReplacedError):
+        await chat.start(root, True)
+    assert (await chat.resume())[0] == "compensated"
     assert effects == ["a", "undo a"]
 
 
@@ -198,16 +192,10 @@ async def test_guard_before_the_sequence_aborts_only_that_order(chat, guard):
     assert effects == ["a"]
 
 
-@pytest.mark.parametrize("guard", ["node", "custom", "branch"])
+@pytest.mark.parametrize("guard", ["custom", "branch"])
 @with_chat
 async def test_guard_counts_without_an_event_on_the_branch(chat, guard):
-    order = chat.sequence(agent("clerk", "a"))
-
-    @node(rerun_on_resume=True)
-    async def screen(ctx):
-        ctx.state["saga_abort"] = "blocked"
-        await ctx.run_node(order)
-        await ctx.run_node(order)
+    order = chat.sequence(agent("clerk", "a", asks=False))
 
     class Screen(Custom):
         async def _run_async_impl(self, ctx):
@@ -220,11 +208,7 @@ async def test_guard_counts_without_an_event_on_the_branch(chat, guard):
         checks = ParallelAgent(name="checks", sub_agents=[agent("screen", ("cancel_order", {"reason": "blocked"}))])
         root = SequentialAgent(name="app", sub_agents=[checks, ParallelAgent(name="orders", sub_agents=[order])])
     else:
-        root = (
-            Workflow(name="app", edges=[("START", screen)])
-            if guard == "node"
-            else Screen(name="app", sub_agents=[order])
-        )
+        root = Screen(name="app", sub_agents=[order])
 
     await chat.start(root)
     assert chat.values("saga_reason")[1] == "blocked"

@@ -160,13 +160,13 @@ async def test_agent_tool_that_chooses_differently_after_a_crash_rolls_back(chat
         assert ("helper ran again after a crash" if tool == "work" else "book_1a") in reason
 
 
-@pytest.mark.parametrize(("second", "status"), [("1A", "committed"), ("2B", "compensated")])
+@pytest.mark.parametrize("second", ["1A", "2B"])
 @with_chat
-async def test_retry_of_an_invocation_that_cannot_resume_keeps_one_choice(chat, second, status):
+async def test_retry_of_an_invocation_that_cannot_resume_rolls_back_its_forgotten_steps(chat, second):
     hooks["1A"] = chat.kill
     await chat.start(chat.sequence(agent("only", "x", "1A", second)))
-    assert (await chat.send("go", invocation_id=chat.events[0].invocation_id))[0] == status
-    assert (effects == ["x", "1A"]) == (status == "committed")
+    assert (await chat.send("go", invocation_id=chat.events[0].invocation_id))[0] == "compensated"
+    assert sorted(effects) == sorted(f"{undo}{name}" for name in {"x", "1A", second} for undo in ("", "undo "))
 
 
 @with_chat
@@ -178,13 +178,13 @@ async def test_crash_after_the_commit_does_not_rebuild_the_last_steps(chat):
 
 
 @with_chat
-async def test_value_that_a_callback_generates_does_not_make_a_new_call(chat):
+async def test_calls_that_only_a_callback_sets_apart_roll_back(chat):
     cashier = paying({"payee": "a"}, {"payee": "a"})
     hooks["a"] = chat.kill
     cashier.before_tool_callback = lambda tool, args, tool_context: args.update(stamp=uuid4().hex)
     await chat.start(chat.sequence(cashier), True)
-    assert await chat.resume() == COMMITTED
-    assert effects == ["a"]
+    assert "set repeatable=True" in (await chat.resume())[1]
+    assert effects == ["a", "undo a"]
 
 
 @with_chat
@@ -243,7 +243,9 @@ async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
 
     class Buyer(BaseAgent):
         async def _run_async_impl(self, ctx):
-            if not ctx.session.state.get("bought"):
+            if ctx.session.state.get("bought"):
+                current_saga().keep("saved")
+            else:
                 await calls("saved")()
                 actions = EventActions(state_delta={"bought": True})
                 yield Event(author=self.name, invocation_id=ctx.invocation_id, actions=actions)

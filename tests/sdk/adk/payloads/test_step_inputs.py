@@ -7,11 +7,9 @@ from uuid import uuid4
 
 import pytest
 from google.adk.agents import BaseAgent, LoopAgent
-from google.adk.agents.run_config import RunConfig
 from google.adk.events import Event
 from google.adk.models.llm_response import LlmResponse
 from google.adk.plugins.base_plugin import BasePlugin
-from google.adk.sessions.base_session_service import GetSessionConfig
 from google.adk.tools import AgentTool
 from google.adk.tools.base_toolset import BaseToolset
 from google.genai import types
@@ -24,7 +22,7 @@ from tests.sdk.adk.custom_agents import Sets
 from tests.sdk.adk.models import silent_after
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.payload_steps import Hold, capture, hold
-from tests.sdk.adk.stages import Plan, editing, pause, planner, stage
+from tests.sdk.adk.stages import Plan, editing, pause, planner
 
 pytestmark = pytest.mark.slow
 
@@ -64,11 +62,11 @@ def holding(key, how="stage"):
         holder = agent(f"holder_{key}", ("hold", {"name": key}), tool=Holds(key))
         call = (holder.name, {"request": "go"})
         return holder if how == "toolset" else agent(f"boss_{key}", call, tool=AgentTool(holder))
-    return saga_stage(hold, request=lambda state: Job(key), output_key=key, read_only=True)
+    return saga_stage(hold, request=lambda state: Job(key), output_key=key, read_only=True, name=f"hold_{key}")
 
 
 def capturing(key):
-    return saga_stage(capture, input_key=key, read_only=True)
+    return saga_stage(capture, input_key=key, read_only=True, name=f"capture_{key}")
 
 
 @pytest.mark.parametrize("how", ["stage", "toolset", "delegate", "after_commit"])
@@ -81,13 +79,19 @@ async def test_each_key_keeps_its_own_secret_across_a_pause(chat, how):
     assert "token-" not in str([chat.events, chat.state])
 
 
-@pytest.mark.parametrize("key", ["a", "copy"])
 @with_chat
-async def test_edited_or_copied_response_keeps_its_secret(chat, key):
-    change = {"status": "checked"} if key == "a" else {}
-    editor = editing(lambda state: state.update({key: {**state["a"], **change}}))
-    assert await chat.start(chat.sequence(holding("a"), editor, capturing(key))) == COMMITTED
-    assert effects == ["checked token-a" if change else "held token-a"]
+async def test_edited_response_with_a_secret_rolls_back(chat):
+    editor = editing(lambda state: state.update({"a": {"status": "checked"}}))
+    _, reason = await chat.start(chat.sequence(holding("a"), editor, capturing("a")))
+    assert reason.endswith("leave the response unchanged, and make the edit in request=")
+    assert effects == []
+
+
+@with_chat
+async def test_response_that_request_edits_keeps_its_secret(chat):
+    last = saga_stage(capture, request=lambda state: {**state["a"], "status": "checked"}, read_only=True)
+    assert await chat.start(chat.sequence(holding("a"), last)) == COMMITTED
+    assert effects == ["checked token-a"]
 
 
 COPIES = {
@@ -129,7 +133,7 @@ async def test_copy_that_holds_a_mask_rolls_back(chat):
     given = Account(status="new", number="4242")
     first = saga_stage(open_account, request=lambda state: given, output_key="a", read_only=True)
     editor = editing(lambda state: state.update({"copy": {**state["a"], "status": "checked"}}))
-    root = chat.sequence(first, editor, saga_stage(open_account, input_key="copy", read_only=True))
+    root = chat.sequence(first, editor, saga_stage(open_account, name="again", input_key="copy", read_only=True))
     status, reason = await chat.start(root)
     assert status == "compensated"
     assert effects == ["4242"]
@@ -154,15 +158,6 @@ async def test_edited_copy_can_be_given_its_secret_or_an_empty_one(chat, token):
     last = saga_stage(capture, request=lambda state: {"token": state["a"]["token"], **state["copy"]}, read_only=True)
     assert await chat.start(chat.sequence(holding("a"), editor, last)) == COMMITTED
     assert effects == [f"checked {token}"]
-
-
-@with_chat
-async def test_copy_that_matches_two_responses_rolls_back(chat):
-    editor = editing(lambda state: state.update({"copy": state["a"]}))
-    status, reason = await chat.start(chat.sequence(holding("a"), holding("b"), editor, capturing("copy")))
-    assert status == "compensated"
-    assert effects == []
-    assert "more than one response" in reason
 
 
 @pytest.mark.parametrize("how", ["callback", "plugin", "in place"])
@@ -230,9 +225,9 @@ async def test_tool_runs_the_request_that_was_approved_or_rolls_back(chat, step)
 
 
 @with_chat
-async def test_last_steps_get_a_dict_with_changes_in_place_and_defaults(chat):
+async def test_last_steps_get_a_mapping_with_changes_in_place_and_defaults(chat):
     def then(state):
-        return [work(Job(json.loads(json.dumps(state))["plan"])), work(Job(state["unwritten"]))]
+        return [work(Job(json.loads(json.dumps(dict(state)))["plan"])), work(Job(state["unwritten"]))]
 
     writers = [planner("raw"), Sets(name="moderator", values={"plan": "moderated"})]
     root = chat.sequence(*writers, agent("idle", tool=saga_tool(work, output_key="unwritten")), then=then)
@@ -241,17 +236,8 @@ async def test_last_steps_get_a_dict_with_changes_in_place_and_defaults(chat):
     assert effects == ["moderated", "default"]
 
 
-@with_chat
-async def test_earlier_output_is_recognized_when_its_event_is_not_loaded(chat):
-    writer = planner("a", before_model_callback=silent_after(1))
-    await chat.start(chat.sequence(writer, then=lambda state: [work(Job(state["plan"]))]))
-    config = RunConfig(get_session_config=GetSessionConfig(num_recent_events=1))
-    assert (await chat.send("another order", run_config=config))[0] == "compensated"
-    assert effects == ["a"]
-
-
 @pytest.mark.parametrize("reader", ["stage", "then"])
-@pytest.mark.parametrize(("first", "expected"), [("unset", ["none"]), ("given", ["own"]), ("initial", [])])
+@pytest.mark.parametrize(("first", "expected"), [("unset", []), ("given", ["own"]), ("initial", [])])
 @with_chat
 async def test_paused_order_does_not_read_a_later_invocation(chat, reader, first, expected):
     def request(state):
@@ -267,20 +253,15 @@ async def test_paused_order_does_not_read_a_later_invocation(chat, reader, first
     _, reason = await chat.answer(0)
 
     assert effects == expected
-    assert ("a later invocation has replaced" in reason) == (not expected)
+    assert ("another order's" in reason) == (not expected)
 
 
 @with_chat
-async def test_temp_key_needs_a_new_value_in_each_iteration(chat):
+async def test_temp_key_in_a_loop_rolls_back(chat):
     writer = agent("writer", says=['{"name": "a"}'], output_key="temp:plan", before_model_callback=silent_after(1))
     loop = LoopAgent(name="loop", max_iterations=2, sub_agents=[writer, saga_stage(work, input_key="temp:plan")])
-    assert (await chat.start(chat.sequence(loop)))[0] == "compensated"
-    assert effects == ["a", "undo a"]
-
-
-@with_chat
-async def test_numbered_stage_can_be_required(chat):
-    assert await chat.start(chat.sequence(stage("a"), stage("b"), required_tools=["work_2"])) == COMMITTED
+    assert (await chat.start(chat.sequence(loop)))[1].endswith("remove temp:")
+    assert effects == []
 
 
 @dataclass

@@ -37,10 +37,9 @@ async def deploy(chat, old, new, **answer):
     ("old", "new"),
     [
         ("a ?", "pay=a ?"),
-        ("a ?", "b a ?"),
+        ("a ?", "b pay=a ?"),
         ("pay=a ? ship=b", "? ship=b"),
-        ("a ? b", "? b"),
-        ("a ? b", "b ? a"),
+        ("pay=a ? ship=b", "ship=b ? pay=a"),
         ("a ? ship=b", "a ship=b"),
         ("a ?", "a+ship=b ?"),
         ("a ?+ship=b", "a ship=b+?"),
@@ -52,17 +51,16 @@ async def test_change_to_agents_that_have_begun_rolls_back(chat, old, new):
     status, reason = await deploy(chat, old, new)
     assert status == "compensated"
     assert effects == ["a", "undo a"]
-    assert reason.endswith(("after it had begun", "give each stage a name="))
+    assert reason.endswith(("before such a deploy", "a name="))
 
 
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
-        ("a ?", "a ? ship=b", "a?b"),
-        ("a ? b", "a ? c", "a?c"),
-        ("pay=a ? ship=b", "? send=b pay=a", "a?b"),
+        ("pay=a ?", "pay=a ? ship=b", "a?b"),
+        ("a ? ship=b", "a ? ship=c", "a?c"),
         ("pay=a ?", "fee=b pay=a ?", "ab?"),
-        ("a+?", "a+?+ship=b", "a?b"),
+        ("pay=a+?", "pay=a+?+ship=b", "a?b"),
     ],
 )
 @with_chat
@@ -89,15 +87,15 @@ async def test_renamed_stage_after_the_outcome_does_not_send_again(chat):
     chat.root = order("receipt")
     assert await chat.answer(0) == COMMITTED
     assert effects == ["a", "post mail"]
-    assert "mail or an agent below it was renamed" in chat.state["saga_after_error"]
+    assert "an agent was renamed" in chat.state["saga_after_error"]
 
 
 @with_chat
-async def test_finished_model_agent_can_be_removed(chat):
+async def test_removal_of_a_finished_agent_rolls_back(chat):
     await chat.start(chat.sequence(agent("first", "a"), asking("b")), True)
     chat.root = chat.sequence(asking("b"))
-    assert await chat.answer(0) == COMMITTED
-    assert effects == ["a", "b"]
+    assert (await chat.answer(0))[0] == "compensated"
+    assert effects == ["a", "undo a"]
 
 
 @pytest.mark.parametrize(("old", "new"), [("a", "b"), ("a", "w/a"), ("w/a", "v/a"), ("w/a", "w/b"), ("w/a", "w/v/a")])

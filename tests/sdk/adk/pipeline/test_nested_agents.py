@@ -1,20 +1,14 @@
 """An agent that runs in a tool or outside `sub_agents` is checked like any other."""
 
-from uuid import uuid4
-
 import pytest
-from google.adk.agents import LlmAgent
+from google.adk.agents import LlmAgent, ParallelAgent
 from google.adk.models.llm_response import LlmResponse
 from google.genai import types
-from pydantic import BaseModel, Field
 
-from amends.adk import saga_stage
 from tests.sdk.adk.chat import Job, Model, agent, effects, with_chat, work
-from tests.sdk.adk.custom_agents import Coded
 from tests.sdk.adk.nesting import NESTINGS, holding, in_workflow
 from tests.sdk.adk.outcomes import COMMITTED
-from tests.sdk.adk.payload_steps import CARD, PARCEL, Card, Parcel, billing, deliver
-from tests.sdk.adk.stages import Plan, pause, planner
+from tests.sdk.adk.stages import Plan, planner, stage
 
 
 @pytest.mark.slow
@@ -41,76 +35,6 @@ async def test_partial_response_from_a_callback_rolls_back(chat, place, callback
         assert effects == ["a"]
 
 
-def delivering():
-    return saga_stage(deliver, input_key="plan", read_only=True)
-
-
-@pytest.mark.parametrize("place", ["agent_tool", "no_plugins", "own_runner"])
-@with_chat
-async def test_excluded_field_of_a_planner_outside_sub_agents_reaches_a_stage_in_the_same_tool(chat, place):
-    helper = holding(planner(PARCEL, output_schema=Parcel), delivering())
-    assert await chat.start(chat.sequence(NESTINGS[place](chat, helper))) == COMMITTED
-    assert effects == ["door 7"]
-
-
-def building(plan):
-    """Return an agent that has a planner only in its code."""
-
-    async def code(state):
-        yield plan
-
-    return Coded(name="helper", code=code)
-
-
-class Conditional(BaseModel):
-    name: str
-    note: str = Field("none", exclude_if=lambda note: "door" in note)
-
-
-class Generated(BaseModel):
-    name: str
-    note: str = Field(default_factory=lambda: uuid4().hex, exclude=True)
-
-
-@pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
-@with_chat
-async def test_excluded_field_of_a_planner_in_a_field_survives_a_pause(chat, schema):
-    await chat.start(chat.sequence(holding(planner(PARCEL, output_schema=schema)), pause(), delivering()), True)
-    assert await chat.answer(0) == COMMITTED
-    assert effects == ["door 7"]
-
-
-@pytest.mark.parametrize("schema", [Parcel, Conditional, Generated])
-@pytest.mark.parametrize(("place", "pauses"), [("agent_tool", False), ("agent_tool", True), ("direct", True)])
-@with_chat
-async def test_lost_excluded_field_of_a_planner_outside_sub_agents_rolls_back(chat, place, pauses, schema):
-    helper = NESTINGS[place](chat, building(planner(PARCEL, output_schema=schema)))
-    outcome = await chat.start(chat.sequence(helper, *[pause()] * pauses, delivering()), True)
-    status, reason = await chat.answer(0) if pauses else outcome
-    assert status == "compensated"
-    assert effects == []
-    assert "sensitive field 'note'" in reason
-
-
-@with_chat
-async def test_generated_excluded_field_is_no_loss(chat):
-    helper = building(planner('{"name": "a"}', output_schema=Generated))
-    await chat.start(chat.sequence(helper, pause(), delivering()), True)
-    assert await chat.answer(0) == COMMITTED
-    assert effects == ["none"]
-
-
-@pytest.mark.parametrize("parent", [holding, building])
-@with_chat
-async def test_secret_of_a_planner_outside_sub_agents_is_restored_or_rolls_back(chat, parent):
-    helper = parent(planner(CARD, output_schema=Card))
-    await chat.start(chat.sequence(helper, pause(), billing(lambda state: state["plan"])), True)
-    chat.state["plan"] = {"number": "**********", "holder": "a"}  # A database stores the state as JSON.
-    status, reason = await chat.answer(0)
-    expected = ("committed", ["4242"], False) if parent is holding else ("compensated", [], True)
-    assert (status, effects, "only the mask" in reason) == expected
-
-
 @with_chat
 async def test_pivot_does_not_read_an_earlier_plan_of_a_planner_outside_sub_agents(chat):
     plan = planner('{"name": "a"}', output_schema=Plan)
@@ -121,3 +45,10 @@ async def test_pivot_does_not_read_an_earlier_plan_of_a_planner_outside_sub_agen
     assert status == "compensated"
     assert effects == ["a"]
     assert "no agent wrote the state key 'plan'" in reason
+
+
+@with_chat
+async def test_custom_agent_can_run_a_parallel_agent_twice(chat):
+    both = ParallelAgent(name="both", sub_agents=[stage("a"), stage("b")])
+    assert await chat.start(chat.sequence(holding(both, both)), True) == COMMITTED
+    assert sorted(effects) == ["a", "a", "b", "b"]

@@ -1,11 +1,12 @@
 """A session is usable after a rollback, and its next saga does not build on undone work."""
 
 import pytest
-from google.adk.agents import BaseAgent
+from google.adk.agents import BaseAgent, LoopAgent
 from google.adk.events import Event, EventActions
 from google.adk.tools import AgentTool
 from google.adk.workflow import Workflow
 
+from amends import DefinitionError
 from amends.adk import current_saga, saga_stage
 from tests.sdk.adk.chat import Job, agent, effects, with_chat, work
 from tests.sdk.adk.nesting import router, transfer
@@ -131,4 +132,13 @@ async def test_paused_saga_gets_its_own_reset_key_back(chat):
 @with_chat
 async def test_nested_sequence_cannot_reset_a_key(chat):
     inner = chat.sequence(Cashier(name="cashier"), name="inner", reset_keys=["paid"])
-    assert "list its reset_keys on the outer" in (await chat.start(chat.sequence(inner)))[1]
+    with pytest.raises(DefinitionError, match="list its reset_keys on the outer"):
+        chat.sequence(inner)
+
+
+@with_chat
+async def test_next_turn_of_a_loop_does_not_read_what_a_tool_wrote_in_the_last_saga(chat):
+    order = chat.sequence(agent("clerk", storing("cart", "tea"), tool=store), reading("cart"))
+    _, reason = await chat.start(LoopAgent(name="twice", max_iterations=2, sub_agents=[order]))
+    assert reason.endswith("no agent wrote the state key 'cart' in this saga")
+    assert effects == ["tea"]

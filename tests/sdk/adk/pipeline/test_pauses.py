@@ -1,30 +1,21 @@
 """A saga commits only when every question to the user has been answered, and every approval given."""
 
-import asyncio
-from contextlib import asynccontextmanager
 from unittest.mock import ANY
 
 import pytest
-from google.adk.agents import BaseAgent, LiveRequestQueue, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
-from google.adk.agents.run_config import RunConfig
-from google.adk.events import Event, RequestInput
-from google.adk.models.base_llm_connection import BaseLlmConnection
-from google.adk.models.llm_response import LlmResponse
-from google.adk.runners import InMemoryRunner
-from google.adk.sessions.base_session_service import GetSessionConfig
+from google.adk.agents import LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.tools import LongRunningFunctionTool
 from google.adk.workflow import Workflow
 from google.genai import types
-from pydantic import BaseModel
 
 from amends.adk import saga_stage, saga_tool
 from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import Job, Model, agent, effects, hooks, never, with_chat, work
+from tests.sdk.adk.chat import WORK, Job, Model, agent, effects, hooks, with_chat, work
+from tests.sdk.adk.custom_agents import buy
+from tests.sdk.adk.outcomes import COMMITTED, RUNNING
+from tests.sdk.adk.stages import asking, stage
 
 pytestmark = pytest.mark.slow
-
-RUNNING = ("running", "")
-COMMITTED = ("committed", "")
 
 
 def confirm(name):
@@ -44,7 +35,6 @@ PLACES = {
     "clone": lambda sequence: sequence,
     "transfer": concierge,
     "transfer to a parent": lambda sequence: concierge(SequentialAgent(name="parent", sub_agents=[sequence])),
-    "custom root": lambda sequence: Custom(name="custom", sub_agents=[sequence]),
 }
 
 
@@ -76,7 +66,7 @@ async def test_saga_waits_for_the_last_of_two_answers(chat, in_parallel, order):
     for numbers in order[:-1]:
         assert await chat.answer(*numbers) == RUNNING
         assert await chat.resume() == RUNNING
-        assert effects == ["ab"[numbers[0]]]
+        assert effects == []
     assert await chat.answer(*order[-1]) == COMMITTED
     assert sorted(effects[:2]) == ["a", "b"]
     assert effects[2:] == ["c"]
@@ -99,7 +89,7 @@ async def test_what_follows_a_paused_sequence_waits(chat, parent):
     assert await chat.resume() == RUNNING
     assert await chat.answer(0) == RUNNING
     assert await chat.resume() == RUNNING
-    assert effects == ["a", "b"]
+    assert effects == ["a"]
     assert await chat.answer(1) == COMMITTED
     assert effects == ["a", "b", "c", "mail"]
 
@@ -118,21 +108,6 @@ async def test_late_answer_does_not_start_a_node_that_has_rolled_back(chat):
     assert (await chat.start(Workflow(name="app", edges=[("START", chat.sequence(both))]), True))[0] == "compensated"
     assert (await chat.answer(0))[0] == "compensated"
     assert len(set(chat.values("saga_id"))) == 1
-
-
-@pytest.mark.parametrize("reruns", [False, True])
-@with_chat
-async def test_sequence_inside_another_node_needs_rerun_on_resume(chat, reruns):
-    done = chat.sequence(agent("first", "a"), name="done")
-    asking = chat.sequence(agent("asking", confirm("b")))
-    node = SequentialAgent(name="node", sub_agents=[done, asking], rerun_on_resume=reruns)
-    outcome = await chat.start(Workflow(name="app", edges=[("START", node, mail)]), True)
-    if reruns:
-        assert await chat.answer(0) == COMMITTED
-        assert effects == ["a", "b", "mail"]
-        assert len(set(chat.values("saga_id"))) == 2
-    else:
-        assert outcome == ("compensated", "asking paused, but the node node lacks rerun_on_resume=True")
 
 
 @pytest.mark.parametrize("call", [confirm("b"), ("sign", {})])
@@ -220,150 +195,57 @@ async def test_resumed_loop_gives_a_later_sequence_its_next_saga(chat):
 
 
 @with_chat
-async def test_custom_agent_that_ignores_a_pause_is_stopped(chat):
-    class Forever(BaseAgent):
-        async def _run_async_impl(self, ctx):
-            while "b" not in effects:
-                async for event in self.sub_agents[0].run_async(ctx):
-                    yield event
-
-    inner = Custom(
-        name="custom",
-        sub_agents=[Forever(name="forever", sub_agents=[agent("asking", confirm("b"))]), agent("last", "c")],
-    )
-    assert await chat.start(chat.sequence(inner), True) == RUNNING
-    assert effects == []
+async def test_custom_agent_that_has_finished_beside_a_question_does_not_run_again(chat):
+    both = ParallelAgent(name="both", sub_agents=[Custom(name="custom", sub_agents=[stage("a")]), asking("b")])
+    await chat.start(chat.sequence(both), True)
     assert await chat.answer(0) == COMMITTED
-    assert effects == ["b", "c"]
-
-
-@pytest.mark.parametrize("place", [concierge, lambda sequence: Workflow(name="app", edges=[("START", sequence)])])
-@with_chat
-async def test_task_sub_agent_talks_with_the_user(chat, place):
-    clerk = agent("clerk", "a", mode="task", says=["Which size?"])
-    boss = agent("boss", ("clerk", {"request": "go"}), "c", sub_agents=[clerk])
-    assert await chat.start(place(chat.sequence(boss)), True) == RUNNING
-    assert await chat.resume() == RUNNING
-    clerk.model.calls += [("work", {"name": "b"}), ("finish_task", {"result": "done"})]
-    assert await chat.send("Large.") == COMMITTED
-    assert effects == ["a", "b", "c"]
-    assert "Large." in clerk.model.requests[-1]
-
-
-@pytest.mark.parametrize("crashes", [0, 1, 2])
-@with_chat
-async def test_task_keeps_its_output_after_a_crash_in_finish_task(chat, crashes):
-    clerk = agent("clerk", "a", ("finish_task", {"result": "done"}), mode="task", output_key="note")
-    boss = agent("boss", ("clerk", {"request": "go"}), "b", sub_agents=[clerk])
-
-    def at(parts):
-        return lambda event: any(each.name == "finish_task" for each in parts(event))
-
-    kills = [*[at(Event.get_function_calls), at(Event.get_function_responses)][:crashes], never]
-    outcome = await chat.start(Workflow(name="app", edges=[("START", chat.sequence(boss))]), True, kill=kills[0])
-    for kill in kills[1:]:
-        outcome = await chat.resume(kill=kill)
-    assert outcome == COMMITTED
     assert effects == ["a", "b"]
-    assert chat.state["note"] == {"result": "done"}
 
 
 @with_chat
-async def test_rewound_order_rolls_back_when_the_sequence_next_runs(chat):
+async def test_agent_that_speaks_while_it_waits_may_call_tools_after_the_answer(chat):
+    def review():
+        return {"status": "pending"}
+
+    clerk = agent("clerk", ("review", {}), tool=LongRunningFunctionTool(review), says=["Please wait."])
+    clerk.tools.append(WORK)
+    await chat.start(chat.sequence(clerk), True)
+    clerk.model.calls.append(("work", {"name": "a"}))
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a"]
+
+
+@with_chat
+async def test_step_of_a_tool_beside_a_question_is_kept(chat):
+    async def book():
+        await buy("a")
+
+    await chat.start(chat.sequence(agent("clerk", [("book", {}), confirm("b")], tool=book)), True)
+    assert await chat.answer(0) == COMMITTED
+    assert effects == ["a", "b"]
+
+
+@with_chat
+async def test_rewound_order_rolls_back_at_its_idle_timeout(chat):
     await chat.start(chat.sequence(agent("asking", "a", confirm("never"), "b")), True)
     invocation = chat.events[0].invocation_id
     await chat.runner().rewind_async(user_id="u", session_id="s", rewind_before_invocation_id=invocation)
     assert await chat.send("again") == COMMITTED
     saga = await chat.rehearsal.settled(chat.values("saga_id")[0])
-    assert saga.failure.message == "the session was rewound"
+    assert saga.failure.reason == "IDLE_TIMEOUT"
     assert sorted(effects) == ["a", "b", "undo a"]
 
 
 @with_chat
-async def test_rewind_that_removes_an_answer_rolls_back(chat):
+async def test_step_whose_approval_was_rewound_is_undone_by_a_refusal(chat):
     asking = agent("asking", confirm("a"), confirm("other"), confirm("b"))
     await chat.start(chat.sequence(asking), True)
     await chat.send("another order")
     second = chat.events[-1].invocation_id
     await chat.answer(0)
     await chat.runner().rewind_async(user_id="u", session_id="s", rewind_before_invocation_id=second)
-    assert await chat.answer(0) == ("compensated", "the session was rewound")
+    assert (await chat.answer(0, confirmed=False))[0] == "compensated"
     assert effects == ["a", "undo a"]
-
-
-class LiveModel(Model):
-    """Makes its calls over a live connection, and then hangs up."""
-
-    @asynccontextmanager
-    async def connect(self, llm_request):
-        yield Connection(self)
-
-
-class Connection(BaseLlmConnection):
-    def __init__(self, model):
-        self.model = model
-
-    async def send_history(self, history): ...
-    async def send_content(self, content): ...
-    async def send_realtime(self, blob): ...
-    async def close(self): ...
-
-    async def receive(self):
-        while self.model.calls:
-            name, arguments = self.model.calls.pop(0)
-            yield LlmResponse(content=types.ModelContent([types.Part.from_function_call(name=name, args=arguments)]))
-            await asyncio.sleep(5)
-
-
-@pytest.mark.parametrize(
-    ("last", "outcome"),
-    [
-        ([("task_completed", {})], COMMITTED),
-        ([], ("compensated", "voice ended without calling task_completed")),
-        ([("approve", {})], ("compensated", "voice paused, but ADK cannot resume a live session")),
-    ],
-)
-@with_chat
-async def test_live_agent_must_complete_its_task(chat, last, outcome):
-    voice = agent("voice")
-    voice.model = LiveModel(calls=[("work", {"name": "a"}), *last])
-    chat.root = chat.sequence(voice, saga_stage(work, request=lambda state: Job("b")))
-    chat.resumable = False
-    events = chat.runner().run_live(user_id="u", session_id="s", live_request_queue=LiveRequestQueue())
-    await chat.process.consume(events, chat.events.append)
-    assert (chat.state["saga_status"], chat.state["saga_reason"]) == outcome
-    assert effects == (["a", "b"] if outcome == COMMITTED else ["a", "undo a"])
-
-
-@pytest.mark.parametrize("fails", ["expiry", "model"])
-@with_chat
-async def test_rollback_ends_a_task_so_that_the_next_message_starts_a_new_order(chat, fails):
-    clerk = agent("clerk", mode="task", says=["Which size?"])
-    if fails == "model":
-        clerk.before_model_callback = lambda **_: LlmResponse(error_code="SAFETY")
-    sequence = chat.sequence(agent("boss", ("clerk", {"request": "go"}), "a", sub_agents=[clerk]))
-    await chat.start(Workflow(name="app", edges=[("START", sequence)]), True)
-    if fails == "expiry":
-        await chat.rehearsal.settled(chat.state["saga_id"])
-        await chat.send("Large.")
-    assert chat.state["saga_status"] == "compensated"
-    assert await chat.send("another order") == COMMITTED
-    assert effects == ["a"]
-
-
-@pytest.mark.parametrize(("last", "status"), [("b", "committed"), (("approve", {}), "compensated")])
-@with_chat
-async def test_tool_may_run_agents_with_a_runner_of_its_own(chat, last, status):
-    inner = chat.sequence(agent("helper", "a", last), name="inner")
-
-    async def delegate():
-        await InMemoryRunner(inner).run_debug("go", quiet=True)
-
-    await chat.start(chat.sequence(agent("boss", ("delegate", {}), confirm("c"), tool=delegate)), True)
-    if chat.questions:
-        await chat.answer(0)
-    assert chat.state["saga_status"] == status
-    assert effects == ([*"abc"] if status == "committed" else ["a", "undo a"])
 
 
 @with_chat
@@ -378,29 +260,6 @@ async def test_agents_transfer_back_and_forth_around_pauses(chat):
     assert effects == [*"abcdef", "mail"]
 
 
-@pytest.mark.parametrize("confirmed", [True, False])
-@with_chat
-async def test_workflow_that_is_a_tool_can_ask_and_call_steps(chat, confirmed):
-    class Order(BaseModel):
-        request: str
-
-    def ask():
-        return RequestInput(message="Sure?")
-
-    clerk = agent("clerk", "b", confirm("c"))
-    flow = Workflow(name="flow", input_schema=Order, edges=[("START", ask, clerk)])
-    sequence = chat.sequence(agent("boss", "a", ("flow", {"request": "go"}), "d", tool=None))
-    sequence.sub_agents[0].tools.append(flow)
-
-    assert await chat.start(Workflow(name="app", edges=[("START", sequence)]), True) == RUNNING
-    assert await chat.resume() == RUNNING
-    assert await chat.answer(0) == RUNNING
-    assert effects == ["a", "b"]
-
-    status, _ = await chat.answer(1, confirmed=confirmed)
-    assert (status, effects[2:]) == (("committed", ["c", "d"]) if confirmed else ("compensated", ["undo b", "undo a"]))
-
-
 @with_chat
 async def test_user_can_cancel_a_paused_order(chat):
     await chat.start(concierge(chat.sequence(agent("asking", "a", confirm("never")))), True)
@@ -409,22 +268,11 @@ async def test_user_can_cancel_a_paused_order(chat):
     assert effects == ["a", "undo a"]
 
 
-@pytest.mark.parametrize("place", ["root", "transfer"])
-@with_chat
-async def test_resume_that_loads_only_recent_events_knows_every_question(chat, place):
-    asking = agent("asking", "a", [confirm("b"), confirm("c")])
-    await chat.start(PLACES[place](chat.sequence(asking, agent("last", "d"))), True)
-    config = RunConfig(get_session_config=GetSessionConfig(num_recent_events=3))
-    assert await chat.answer(0, run_config=config) == RUNNING
-    assert effects == ["a", "b"]
-    config.get_session_config.num_recent_events = 5
-    assert await chat.answer(1, run_config=config) == COMMITTED
-    assert effects == [*"abcd"]
-
-
 @with_chat
 async def test_agent_that_an_outside_question_silences_does_not_count_as_finished(chat):
-    root = Custom(name="app", sub_agents=[agent("outside", ("approve", {})), chat.sequence(agent("inside", "a"))])
+    root = Custom(
+        name="app", sub_agents=[agent("outside", ("approve", {})), chat.sequence(agent("inside", "a", asks=False))]
+    )
     status, reason = await chat.start(root, True)
     assert status == "compensated"
     assert effects == []

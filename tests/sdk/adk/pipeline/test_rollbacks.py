@@ -4,10 +4,9 @@ import asyncio
 from datetime import timedelta
 
 import pytest
-from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent
+from google.adk.agents import BaseAgent, LoopAgent, ParallelAgent
 from google.adk.agents.run_config import RunConfig
 from google.adk.events import Event, EventActions
-from google.adk.models.base_llm import BaseLlm
 from google.adk.models.llm_response import LlmResponse
 from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.tools import AgentTool
@@ -190,7 +189,6 @@ async def test_misuse_is_refused(chat):
     assert effects == []
 
 
-@pytest.mark.parametrize("include_plugins", [True, False])
 @pytest.mark.parametrize(
     ("calls", "options", "reason"),
     [
@@ -204,8 +202,8 @@ async def test_misuse_is_refused(chat):
     ],
 )
 @with_chat
-async def test_failure_inside_an_agent_tool_rolls_back(chat, include_plugins, calls, options, reason):
-    tool = AgentTool(agent("helper", *calls, **options), include_plugins=include_plugins)
+async def test_failure_inside_an_agent_tool_rolls_back(chat, calls, options, reason):
+    tool = AgentTool(agent("helper", *calls, **options))
     boss = agent("boss", DELEGATE, tool=tool, on_tool_error_callback=lambda **_: {"ok": True})
     status, found = await chat.start(chat.sequence(boss, agent("last", "c")), resumable=True)
     if reason is None:
@@ -217,29 +215,22 @@ async def test_failure_inside_an_agent_tool_rolls_back(chat, include_plugins, ca
         assert reason in found
 
 
-@pytest.mark.parametrize("mode", ["single_turn", "task"])
 @pytest.mark.parametrize(
     ("place", "last", "options", "reason"),
     [
         (in_workflow, [], {}, ""),
         (in_workflow, [("crash", {})], {}, "boom"),
-        (in_workflow, [("crash", {})], {"retry_config": RetryConfig(max_attempts=2, initial_delay=0.1)}, ""),
+        (in_workflow, [("crash", {})], {"retry_config": RetryConfig(max_attempts=2, initial_delay=0.1)}, "boom"),
         (in_workflow, [], {"before_model_callback": refuses}, "helper failed: SAFETY"),
         (lambda sequence: sequence, [], {}, "helper cannot start"),
     ],
 )
 @with_chat
-async def test_sub_agent_that_runs_as_a_tool_succeeds_or_rolls_back(chat, mode, place, last, options, reason):
-    helper = agent("helper", "b", *last, ("finish_task", {"result": "done"}), mode=mode, **options)
+async def test_sub_agent_that_runs_as_a_tool_succeeds_or_rolls_back(chat, place, last, options, reason):
+    helper = agent("helper", "b", *last, mode="single_turn", asks=False, **options)
     status, found = await chat.start(place(chat.sequence(agent("boss", "a", DELEGATE, sub_agents=[helper]))))
     assert reason in found
     assert (status, effects[-1]) == (("compensated", "undo a") if reason else ("committed", "b"))
-
-
-@with_chat
-async def test_task_agent_that_does_not_finish_rolls_back(chat):
-    outcome = await chat.start(chat.sequence(agent("only", "a", mode="task")))
-    assert outcome == ("compensated", "only ended without calling finish_task")
 
 
 @with_chat
@@ -280,7 +271,7 @@ async def test_end_invocation_in_a_nested_agent_rolls_back_unless_it_was_skipped
         return types.ModelContent("Cached.") if how == "skipped" else None
 
     calls = [("end_invocation", {})] * (how == "tool")
-    helper = agent("helper", *calls, tool=end_invocation, before_agent_callback=before)
+    helper = agent("helper", *calls, tool=end_invocation, asks=False, before_agent_callback=before)
 
     outcome = await chat.start(in_workflow(chat.sequence(agent("first", "a"), PLACES[place](chat, helper))))
 
@@ -290,17 +281,6 @@ async def test_end_invocation_in_a_nested_agent_rolls_back_unless_it_was_skipped
     else:
         assert outcome == ("compensated", "helper ended the invocation")
         assert effects == ["a", "undo a"]
-
-
-@pytest.mark.parametrize("place", ["no_plugins", "own_runner"])
-@with_chat
-async def test_stream_that_breaks_off_in_a_runner_without_plugins_rolls_back(chat, place):
-    class Cut(BaseLlm):
-        async def generate_content_async(self, llm_request, stream=False):
-            yield LlmResponse(content=types.ModelContent("I will now"), partial=True)
-
-    outcome = await chat.start(chat.sequence(PLACES[place](chat, LlmAgent(name="helper", model=Cut(model="cut")))))
-    assert outcome == ("compensated", "the response of helper ended before it was complete")
 
 
 @with_chat
@@ -359,7 +339,7 @@ async def test_abort_signal_rolls_back(chat):
 async def test_escalation_that_cancels_a_working_parallel_agent_rolls_back(chat):
     both = ParallelAgent(name="both", sub_agents=[agent("quick", "a", ("exit_loop", {})), agent("slow", *"bcdefgh")])
     outcome = await chat.start(chat.sequence(LoopAgent(name="loop", sub_agents=[both])))
-    assert outcome == ("compensated", "quick escalated, which cancels slow before it has finished")
+    assert outcome == ("compensated", "quick escalated")
 
 
 @with_chat

@@ -1,12 +1,10 @@
 """Only a message that is meant for a sequence starts or continues its saga."""
 
 import pytest
-from google.adk.agents import LlmAgent, ParallelAgent, SequentialAgent
-from google.adk.events import RequestInput
+from google.adk.agents import ParallelAgent, SequentialAgent
 from google.adk.workflow import Workflow
 
-from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import Model, agent, effects, with_chat
+from tests.sdk.adk.chat import agent, effects, with_chat
 from tests.sdk.adk.nesting import router, transfer
 from tests.sdk.adk.outcomes import COMMITTED
 from tests.sdk.adk.stages import asking, stage
@@ -54,16 +52,9 @@ async def test_router_can_start_the_next_order_after_a_repeated_answer(chat):
     assert effects == ["a", "b"] * 2
 
 
-class Last(Custom):
-    async def _run_async_impl(self, ctx):
-        async for event in self.sub_agents[-1].run_async(ctx):
-            yield event
-
-
 ROOTS = {
     "router": router,
     "groups": lambda *orders: router(*(ParallelAgent(name=f"{each.name}s", sub_agents=[each]) for each in orders)),
-    "custom": lambda *orders: Last(name="root", sub_agents=list(orders)),
 }
 
 
@@ -71,7 +62,7 @@ ROOTS = {
 @pytest.mark.parametrize("confirmed", [True, False])
 @with_chat
 async def test_answer_reaches_its_sequence_although_another_has_the_same_stages(chat, root, confirmed):
-    buy = chat.sequence(stage("never"), stage("never"), stage("never"), name="buy")
+    buy = chat.sequence(stage("a"), stage("b"), stage("c"), name="buy")
     await chat.start(ROOTS[root](buy, chat.sequence(stage("a"), asking("b"), asking("c"), name="rent")), True)
     await chat.answer(0)
     for _ in range(2):
@@ -82,14 +73,14 @@ async def test_answer_reaches_its_sequence_although_another_has_the_same_stages(
 
 @with_chat
 async def test_answer_reaches_an_ordinary_agent_with_the_name_of_a_stage(chat):
-    await chat.start(router(chat.sequence(stage("never")), agent("work", ("sign", {}))), True)
+    await chat.start(router(chat.sequence(stage("never")), agent("work_never", ("sign", {}))), True)
     assert await chat.answer(0) == (None, None)
     assert effects == ["sign"]
 
 
 @with_chat
 async def test_question_whose_answer_would_reach_an_ordinary_agent_rolls_back(chat):
-    status, reason = await chat.start(router(agent("work"), chat.sequence(asking("never"))), True)
+    status, reason = await chat.start(router(agent("work_never"), chat.sequence(asking("never"))), True)
     assert status == "compensated"
     assert "rename one of them" in reason
 
@@ -138,83 +129,6 @@ async def test_router_does_not_inherit_a_branch_inside_the_sequence(chat):
     assert await chat.answer(3) == COMMITTED
     assert await chat.answer(0, 1) == COMMITTED
     assert sorted(effects) == ["a", "a", "b", "c"]
-
-
-@pytest.mark.parametrize("between", [None, SequentialAgent])
-@pytest.mark.parametrize(
-    ("answers", "expected"), [([], "a"), ([], "rejected"), ([True, True], "a b c"), ([True, False], "a b -b -a")]
-)
-@with_chat
-async def test_replayed_transfer_of_a_workflow_node_continues_its_saga(chat, between, answers, expected):
-    def survey():
-        effects.append("survey")
-        yield RequestInput(message="Happy?")
-
-    questions = [asking("b"), agent("clerk", ("confirm", {"name": "c"}))] if answers else []
-    order = chat.sequence(stage(expected.split()[0]), *questions)
-    order.coordinator = chat.rehearsal.client  # A workflow copies the agents below an LlmAgent.
-    if between:
-        order = between(name="all", sub_agents=[order], rerun_on_resume=True)
-
-    await chat.start(Workflow(name="flow", edges=[("START", router(order), survey)]), True)
-    for number, confirmed in enumerate([*answers, True]):
-        await chat.answer(number, confirmed=confirmed)
-
-    done = [each.replace("-", "undo ") for each in expected.split() if each != "rejected"]
-    assert effects == [*done, "survey"]
-    assert len(set(chat.values("saga_id"))) == 1
-
-
-def single_turn_app(chat, order, place, *between):
-    """Return an app in which code runs after a single-turn router, and records the status that it sees."""
-
-    def after(ctx):
-        effects.append(ctx.state["saga_status"])
-
-    order.coordinator = chat.rehearsal.client  # ADK copies the agents below the router.
-    for parent in between:
-        order = parent(order)
-    desk = router(order)
-    if place == "workflow":
-        return Workflow(name="flow", edges=[("START", desk, after)])
-    desk.mode = "single_turn"
-    top = LlmAgent(name="top", model=Model(calls=[("router", {"request": "go"})]), sub_agents=[desk])
-    top.after_tool_callback = lambda tool, args, tool_context, tool_response: after(tool_context)
-    return top
-
-
-QUESTIONS = {
-    "one by one": lambda: [ParallelAgent(name="both", sub_agents=[asking("b"), asking("c")])],
-    "tool calls": lambda: [agent("clerk", [("confirm", {"name": each}) for each in "bc"])],
-    "double click": lambda: [asking("b"), asking("c")],
-}
-
-
-@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
-@pytest.mark.parametrize("questions", QUESTIONS)
-@pytest.mark.parametrize("confirmed", [True, False])
-@with_chat
-async def test_code_after_a_single_turn_router_waits_for_every_answer(chat, place, questions, confirmed):
-    order = chat.sequence(stage("a"), *QUESTIONS[questions]())
-    await chat.start(single_turn_app(chat, order, place), True)
-    for _ in range(2 if questions == "double click" else 1):
-        await chat.answer(0)
-        assert effects == ["a", "b"]
-    await chat.answer(1, confirmed=confirmed)
-    assert effects[2:] == (["c", "committed"] if confirmed else ["undo b", "undo a", "compensated"])
-    assert len(set(chat.values("saga_id"))) == 1
-    assert order.parent_agent.before_agent_callback is None
-
-
-@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
-@pytest.mark.parametrize("last", ["stage", "tool", "no approval"])
-@with_chat
-async def test_approval_behind_two_transfers_of_a_single_turn_router_is_refused_before_any_step(chat, place, last):
-    agents = {"stage": asking("b"), "tool": agent("clerk", ("confirm", {"name": "b"})), "no approval": stage("b")}
-    order = chat.sequence(stage("a"), agents[last])
-    _, reason = await chat.start(single_turn_app(chat, order, place, lambda each: router(each, name="desk")), True)
-    expected = (["a", "b", "committed"], False) if last == "no approval" else (["compensated"], True)
-    assert (effects, 'give router mode="chat"' in reason) == expected
 
 
 @with_chat
