@@ -114,7 +114,8 @@ async def test_added_default_factory_waits_with_advice_that_ends_the_wait():
     order = "Order(lines={'a': [Line()]})"
     gone = [sender.announcement("own")]
     factory = "Field(default_factory=lambda: Box(size=1))"
-    assert "list it in __amends_stable__" in await route(sender, order, [reader(factory)], gone=gone)
+    undeclared = reader(f"{factory}; __amends_stable__ = ('sku',)")
+    assert "list it in __amends_stable__" in await route(sender, order, [undeclared], gone=gone)
 
     for advised in ("Box(size=1)", f"{factory}; __amends_stable__ = ('box',)"):
         assert await route(sender, order, [reader(advised)], gone=gone) == ["other"]
