@@ -55,9 +55,10 @@ class KeyHistory:
         if key.startswith("temp:"):  # No stored event shows who wrote it.
             return f"the state key {key!r} may be left from the loop's last turn: remove temp:" if is_in_loop else ""
 
-        is_lasting = ":" in key
+        is_lasting = ":" in key or key.startswith("saga_")  # The sequence keeps its own keys up to date.
         is_output = any(_outputs(agent, key) for agent in descendants(self._run.agents))
-        if not is_lasting and not self._is_of_this_phase() and (is_output or self._is_of_an_earlier_turn()):
+        is_foreign = self.last_write is not None and not is_lasting and not self._is_of_this_phase()
+        if is_foreign and (is_output or self._is_of_an_earlier_turn()):
             return f"no agent wrote the state key {key!r} in this saga"
         if self.own_write:
             is_spent = is_in_loop and self._has_reader_finished_since(self.own_write)

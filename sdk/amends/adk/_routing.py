@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from google.adk.agents import BaseAgent, LlmAgent
 
-from amends.adk._events import agent_of, invocation_events, is_within, saga_records
+from amends.adk._events import invocation_events, is_within, saga_records
 from amends.adk._tree import ancestors, descendants, is_in_sequence
 from amends.errors import AmendsError
 
@@ -37,7 +37,7 @@ async def hand_over(sequence: BaseAgent, node: Context, node_input: object) -> b
     if runner is None or runner.node is not None or runner.function_call_id or sequence.parent_agent is None:
         return False
     ctx = runner.get_invocation_context()
-    if agent_of(ctx).name != sequence.name or _ROUTED in ctx.agent_states:  # An agent has chosen the sequence.
+    if not _is_started_at(sequence, ctx) or _ROUTED in ctx.agent_states:  # An agent has chosen the sequence.
         return False
     ctx.agent_states[_ROUTED] = {}
 
@@ -62,12 +62,15 @@ async def hand_over(sequence: BaseAgent, node: Context, node_input: object) -> b
 
 def check_addressed(sequence: BaseAgent, ctx: InvocationContext) -> None:
     """Outside a node, a sequence cannot pass a message on. It raises if the runner has skipped its parent."""
-    is_started_by_runner = sequence.parent_agent and agent_of(ctx).name == sequence.name
-    if is_started_by_runner and not _has_saga(sequence, invocation_events(ctx)):
+    if sequence.parent_agent and _is_started_at(sequence, ctx) and not _has_saga(sequence, invocation_events(ctx)):
         raise AmendsError(
             f"ADK gave {sequence.name} a message that is not meant for it: send it again, and give each agent its own "
             "name"
         )
+
+
+def _is_started_at(sequence: BaseAgent, runner: InvocationContext) -> bool:
+    return runner.agent is not None and runner.agent.name == sequence.name
 
 
 def _has_saga(sequence: BaseAgent, events: list[Event]) -> bool:

@@ -113,7 +113,7 @@ async def check_calling_tool() -> None:
     session = Session(id=probe.name, app_name=probe.name, user_id=probe.name)
     sessions = InMemorySessionService()
     probe.caller = Context(InvocationContext(session_service=sessions, invocation_id="1", agent=probe, session=session))
-    call = AgentTool(probe).run_async(args={"request": "probe"}, tool_context=probe.caller)
+    call = AgentTool(probe, include_plugins=False).run_async(args={"request": "probe"}, tool_context=probe.caller)
     await asyncio.create_task(call, context=contextvars.Context())  # Its spans stay out of the user's trace.
 
     if not probe.has_passed:

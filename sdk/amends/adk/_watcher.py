@@ -123,9 +123,8 @@ class Watcher(BasePlugin):
         run = self._run
         for stage in run.unseen_stages.values():
             return f"{agent.name} did not yield the event of stage {stage}"
-        for turn in self._turns:
-            if turn.context.get_invocation_context().end_invocation:
-                return f"{turn.agent.name} ended the invocation"
+        if reason := self._ended_invocation():
+            return reason
         for author, _, _ in self._streaming:
             return _incomplete(author)
 
@@ -139,6 +138,12 @@ class Watcher(BasePlugin):
             if not call.is_question and isinstance(run.find_agent(author), LlmAgent | None):
                 return f"{author} ended before its call of {call.call.name} had a result"
         return run.abort_reason(run.ctx.session.state)
+
+    def _ended_invocation(self) -> str:
+        for turn in self._turns:
+            if turn.context.get_invocation_context().end_invocation:
+                return f"{turn.agent.name} ended the invocation"
+        return ""
 
     async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> types.Content | None:
         run = self._run
@@ -240,8 +245,7 @@ class Watcher(BasePlugin):
             check_tool(tool)
         except DefinitionError as error:
             await run.fail(error)
-        is_single_turn = isinstance(tool, AgentTool) and getattr(tool.agent, "mode", None) == "single_turn"
-        if is_single_turn and not tool_context.node_path:
+        if _is_single_turn(tool) and not tool_context.node_path:
             await run.fail(
                 f"{tool.name} cannot start, because ADK runs a single-turn agent only under a Workflow or an LlmAgent: "
                 "use an AgentTool"
@@ -258,6 +262,12 @@ class Watcher(BasePlugin):
     ) -> None:
         run = self._run
         await self.observe_stored()
+        if _is_single_turn(tool):  # A partial response of such an agent reaches neither the session nor the sequence.
+            branch = f"@{tool_context.function_call_id}"
+            own = (event for event in tool_context.session.events if (event.branch or "").endswith(branch))
+            if not any(event.author != USER and text_of(event) for event in own):
+                await run.fail(self._ended_invocation() or _incomplete(tool.name))
+
         running = CALL.get(None)
         if running is None or running.context is not tool_context:
             return
@@ -277,6 +287,10 @@ class Watcher(BasePlugin):
     def _note_work(self, context: Context) -> None:
         for turn in self._turns:
             turn.has_worked |= not is_parallel(turn.context.branch, context.branch)
+
+
+def _is_single_turn(tool: BaseTool) -> bool:
+    return isinstance(tool, AgentTool) and getattr(tool.agent, "mode", None) == "single_turn"
 
 
 def _incomplete(author: str) -> str:

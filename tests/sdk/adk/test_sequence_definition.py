@@ -24,7 +24,7 @@ class Calling(BaseAgent):
     step: Any = work
 
     async def _run_async_impl(self, ctx):
-        await current_saga().call(self.step_name, self.step(Job("own")))
+        await current_saga().call(self.step_name, self.step.method.with_request(Job("own")))
         return
         yield
 

@@ -1,7 +1,6 @@
 """The three behaviours of ADK that `amends.adk._undocumented` names. A failure here means that ADK has changed."""
 
 import pytest
-from google.adk.agents import ParallelAgent
 from google.adk.artifacts import InMemoryArtifactService
 from google.adk.tools import AgentTool, agent_tool
 
@@ -31,8 +30,8 @@ async def test_answer_that_misses_the_sequence_raises(chat):
 
 
 async def answer_separately(chat):
-    clerks = [agent(f"clerk_{name}", ("confirm", {"name": name})) for name in "ab"]
-    await chat.start(chat.sequence(ParallelAgent(name="both", sub_agents=clerks)), True)
+    clerk = agent("clerk", [("confirm", {"name": name}) for name in "ab"])
+    await chat.start(chat.sequence(clerk), True)
     await chat.answer(0)
     return await chat.answer(1)
 

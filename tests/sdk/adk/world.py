@@ -35,7 +35,7 @@ from tests.sdk.adk.trees import CUSTOM, Generator, calls_of, intended_effects, o
 
 MAX_RUNS = 150
 RESTART_REASONS = "started again after|is not among the sequence's agents|never requested or awaited"
-INTERRUPTION_REASONS = "an earlier call in this invocation has no response|ended before its call|again after its answer"
+INTERRUPTION_REASONS = "an earlier call .* no response|ended before its call|again after its answer|after an escalation"
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
 SHARED_ARGUMENTS = cache(Arguments)
 """Each run builds its app again. These objects never change, and their schemas are slow to build."""

@@ -216,7 +216,7 @@ async def test_secrets_reach_later_steps_but_no_model_or_session(chat, by_tool):
         first,
         asking,
         saga_stage(log_in, input_key="account", read_only=True, require_confirmation=True),
-        saga_stage(log_in, request=lambda state: state["account"], read_only=True),
+        saga_stage(log_in, request=lambda state: state["account"], read_only=True, name="again"),
         after_commit=[saga_stage(log_in, input_key="account")],
     )
 

@@ -25,7 +25,7 @@ async def test_partial_response_from_a_callback_rolls_back(chat, place, callback
 
     status, reason = await chat.start(in_workflow(chat.sequence(agent("first", "a"), NESTINGS[place](chat, helper))))
 
-    if kind == "partial" or (kind == "empty" and place in ("single_turn", "loop_in_tool")):
+    if kind == "partial" or (kind == "empty" and place == "single_turn"):
         assert status == "compensated"
         assert effects == ["a", "undo a"]
         assert reason.endswith("ended before it was complete")

@@ -10,10 +10,11 @@ from google.genai import types
 
 from amends.adk import saga_stage, saga_tool
 from tests.sdk.adk.apps import Custom
-from tests.sdk.adk.chat import WORK, Job, Model, agent, effects, hooks, with_chat, work
+from tests.sdk.adk.chat import WORK, Chat, Job, Model, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.custom_agents import buy
+from tests.sdk.adk.nesting import in_workflow, router
 from tests.sdk.adk.outcomes import COMMITTED, RUNNING
-from tests.sdk.adk.stages import asking, stage
+from tests.sdk.adk.stages import asking, planner, stage
 
 pytestmark = pytest.mark.slow
 
@@ -306,3 +307,34 @@ async def test_parallel_sequences_pause_and_end_separately(chat):
     assert effects == ["a"]
     assert await chat.answer(1) == COMMITTED
     assert effects == ["a", "b", "mail"]
+
+
+@pytest.mark.parametrize("place", ["root", "router", "workflow"])
+@pytest.mark.parametrize("confirmed", [True, False])
+@with_chat
+async def test_pipeline_of_the_guide_survives_a_crash_at_any_event(chat, place, confirmed):
+    """It has a planner, parallel stages with an approval, and a message after the outcome."""
+    for number in range(1, 60):
+        effects.clear()
+        chat = Chat(chat.rehearsal)
+        charge = saga_stage(work, input_key="plan", require_confirmation=True)
+        both = ParallelAgent(name="both", sub_agents=[stage("a"), charge])
+        after = {"after_commit": [stage("thanks")], "after_rollback": [stage("sorry")]}
+        order = chat.sequence(planner(*['{"name": "b"}'] * 3), both, stage("c"), **after)
+        roots = {"router": router, "workflow": in_workflow}
+
+        def kill(event, chat=chat, number=number):
+            return len(chat.events) == number
+
+        await chat.start(roots.get(place, lambda each: each)(order), True, kill=kill)
+        if chat.process.dead:
+            await chat.resume()
+        await chat.answer(0, confirmed=confirmed, kill=kill)
+        if chat.process.dead:
+            await chat.resume()
+
+        assert effects == (["a", "b", "c", "thanks"] if confirmed else ["a", "undo a", "sorry"]), number
+        if len(chat.events) < number:
+            return
+
+    pytest.fail("the run has more events than were tried")
