@@ -26,6 +26,7 @@ _OTHER_KEYS = {
     "1.2.840.113549.1.1.10": "RSA-PSS",
 }
 
+_JOINED_LINES = re.compile(rb"[^\n]-----(BEGIN|END) |-----(BEGIN|END) [^-\n]*-----[ \t]*\S")
 _EXPECTED_PAIR = "the files must be a PEM certificate chain and its key, without a password"
 
 
@@ -52,18 +53,17 @@ def key_pair_problem(chain: bytes, key: bytes, *, server: bool = False) -> str:
 
     if _is_truncated(chain):
         return "the certificate file is incomplete: a PEM block has no END line"
+    if _JOINED_LINES.search(chain) or _JOINED_LINES.search(key):  # `cryptography` accepts that, but gRPC does not.
+        return f"{_EXPECTED_PAIR}, but a BEGIN or END marker is not on a line of its own"
+
+    malformed = (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
     try:
         leaf, *issuers = x509.load_pem_x509_certificates(chain)
-        if problem := _key_problem(leaf, key) or _leaf_problem(leaf, server=server):
-            return problem
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension) as error:
-        return f"{_EXPECTED_PAIR}, but the certificate is missing or malformed: {error}"
-
-    # Peers have their own copy of a root, and can bypass an expired cross-signature further up the chain.
-    if not issuers or issuers[0].issuer == issuers[0].subject:
-        return ""
-    problem = _date_problem(issuers[0])
-    return f"the intermediate certificate {problem}" if problem else ""
+        return _key_problem(leaf, key) or _leaf_problem(leaf, server=server) or _intermediate_problem(issuers)
+    except UnsupportedAlgorithm:
+        return _unusable_key("this type of")
+    except malformed:  # Its message may quote a line of the file, which may hold the key too.
+        return f"{_EXPECTED_PAIR}, but the certificate is missing or malformed"
 
 
 def client_renewal_problem(in_use: bytes, renewal: bytes) -> str:
@@ -113,22 +113,26 @@ def _key_problem(leaf: Certificate, key: bytes) -> str:
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     public_key = leaf.public_key()
-    is_elliptic = isinstance(public_key, EllipticCurvePublicKey)
-    key_type = public_key.curve.name if is_elliptic else leaf.public_key_algorithm_oid.dotted_string
+    key_type = leaf.public_key_algorithm_oid.dotted_string
+    if isinstance(public_key, EllipticCurvePublicKey):
+        key_type = public_key.curve.name
     if key_type not in _USABLE_KEYS:
-        name = _OTHER_KEYS.get(key_type, "this type of")
-        return f"gRPC cannot use {name} keys; use one of {', '.join(_USABLE_KEYS.values())}"
+        return _unusable_key(_OTHER_KEYS.get(key_type, "this type of"))
 
     try:
         # The test of an RSA key's primes would block the event loop, and nothing is signed with this copy.
         private_key = load_pem_private_key(key, password=None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         return f"{_EXPECTED_PAIR}, but the key is encrypted"
-    except ValueError:  # Its message could quote a part of the key.
+    except ValueError:
         return f"{_EXPECTED_PAIR}, but the key is missing or malformed"
     if private_key.public_key() != public_key:
         return f"{_EXPECTED_PAIR}, but the key belongs to another certificate"
     return ""
+
+
+def _unusable_key(name: str) -> str:
+    return f"gRPC cannot use {name} keys; use one of {', '.join(_USABLE_KEYS.values())}"
 
 
 def _leaf_problem(leaf: Certificate, *, server: bool) -> str:
@@ -136,6 +140,14 @@ def _leaf_problem(leaf: Certificate, *, server: bool) -> str:
         return "the certificate's extended key usage does not allow server authentication"
     problem = _date_problem(leaf)
     return f"the certificate {problem}" if problem else ""
+
+
+def _intermediate_problem(issuers: list[Certificate]) -> str:
+    """Peers have their own copy of a root, and can bypass an expired cross-signature further up the chain."""
+    if not issuers or issuers[0].issuer == issuers[0].subject:
+        return ""
+    problem = _date_problem(issuers[0])
+    return f"the intermediate certificate {problem}" if problem else ""
 
 
 def _date_problem(certificate: Certificate) -> str:
