@@ -101,7 +101,7 @@ async def test_response_metadata_and_trailers(channel, handler):
         (b"\n\x01a", (("amends-action-response", "1"),), b"\n\x01a"),
         (b"\n\x01a", (), None),
     ],
-    ids=["wrapped", "wrapped and empty", "from an older barrier", "the compensation's own"],
+    ids=["wrapped", "wrapped and empty", "bare", "the compensation's own"],
 )
 @pytest.mark.invariant("S4")
 async def test_recovered_response_is_never_a_success(body, trailers, recovered):

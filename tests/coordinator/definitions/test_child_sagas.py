@@ -72,7 +72,7 @@ def test_a_child_is_stored_as_if_it_were_registered_alone() -> None:
     alone = registered(definition(TRIP))
     assert parent.steps[0].action.saga == alone
     assert resolve(parent) == parent
-    assert not parent.steps[0].action.method  # An older node cannot compile a call without a method.
+    assert not parent.steps[0].action.method
     plan = compile_definition(stored(parent)).plan
     assert plan.steps[0].action.child.definition == stored(alone)
     assert plan.steps[0].action.method == "saga:trip"

@@ -130,7 +130,7 @@ async def test_added_timestamp_default_is_served_and_an_added_id_waits():
     assert "computes the default of the field Order.x" in await route(sender, "Order()", [numbered], gone=gone)
 
 
-async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_a_released_sdk():
+async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_code_without_a_version():
     sender = version(CURRENCY)
     gone = [sender.announcement("own")]
     assert await route(sender, JPY, [version('__amends_removed__ = ("currency",)').announcement("a")], gone=gone) == [
@@ -140,7 +140,7 @@ async def test_field_is_dropped_if_declared_removed_never_registered_or_sent_to_
     assert await route(sender, JPY, [version().announcement("a", is_released=True)], gone=gone) == ["a"]
 
 
-async def test_field_that_was_registered_with_an_older_coordinator_counts():
+async def test_field_that_was_registered_before_code_histories_were_stored_counts():
     sender = version(CURRENCY)
     gone = [sender.announcement("own", is_released=True)]
     assert "Order.currency" in await route(sender, JPY, [version().announcement("a")], gone=gone, is_upgraded=True)

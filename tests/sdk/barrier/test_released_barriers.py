@@ -1,4 +1,6 @@
-"""Sagas end truthfully with the current and the released barriers, in Python and Go (S4).
+"""Sagas end truthfully with the barrier of every release, in Python and Go, and its rows stay readable (S4).
+
+The barriers of 0.1.0 ignore the step terms. They must open a dead letter or make the saga unproven.
 
 A proxy registers as the participant and loses calls. The points service never declines, so here a spend that leaves no
 points counts as declined, and the tests check that it is not given back.

@@ -21,7 +21,7 @@ def attempt(number, unknown="", **others):
 @pytest.mark.parametrize(
     ("verdict", "is_lost", "retry", "expected"),
     [
-        pytest.param(DONE, True, attempt(3), DONE, id="an older coordinator"),
+        pytest.param(DONE, True, attempt(3), DONE, id="no header"),
         pytest.param(DONE, False, attempt(3, "2"), DONE, id="the reply came too late"),
         pytest.param(DONE, False, attempt(3, "1"), None, id="the reply arrived"),
         pytest.param(DONE, True, attempt(3, "2", amends_step_time="2027-01-01T00:00:00Z"), None, id="a new ledger"),

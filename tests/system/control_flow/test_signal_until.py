@@ -447,7 +447,7 @@ def test_fault_matrix_passes_with_each_kind_of_signal():
         assert result.consistent, result.report()
 
 
-def test_older_nodes_cannot_read_a_definition_with_until_or_its_parent():
+def test_stored_policy_marks_a_definition_with_until_and_its_parent():
     parent = Saga("parent", input=Order)
     parent.read_only("child", waiting()(parent.input))
     for saga in (waiting(), parent):

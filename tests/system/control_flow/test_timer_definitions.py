@@ -226,7 +226,7 @@ CONTINUES = {"signal": REPLY | {"timeout": "60s", "continue_on_timeout": True}}
 NAP = {"sleep": "1.5s"}
 
 
-def test_json_definition_is_explained_and_stored_with_a_kind_that_older_nodes_refuse():
+def test_json_definition_is_explained_and_stored_with_the_kind_wait():
     resolved = from_json(CONTINUES, NAP | {"when": {"timed_out": "s0"}})
     assert [step["kind"] for step in MessageToDict(resolved)["steps"]] == ["STEP_KIND_WAIT"] * 2
     assert [sentence for step in explain(resolved).steps for sentence in step.flow] == [

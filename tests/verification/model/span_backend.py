@@ -25,20 +25,19 @@ from tests.verification.model.histories import History
 class Backend:
     """Receives the spans of one saga, and records its outcomes as `amends.saga.ended` counts them."""
 
-    def __init__(self, saga, *, ratio=1.0, step_names=False, exporter=SagaTraces):
+    def __init__(self, saga, *, ratio=1.0, step_names=False):
         self.saga = saga
         self.spans = []
         self.outcomes = []
         self._ratio = ratio
         self._step_names = step_names
-        self._exporter = exporter
         self._clock = itertools.count(0.001, 0.001)
 
     def traces(self):
         sampling = {"ratio": self._ratio, "parent_based": True, "slow_s": math.inf, "keep_failed": True}
         config = SimpleNamespace(**sampling, span_delay_ms=1_000, otlp_traces=SimpleNamespace(timeout_s=2))
         config.step_names = self._step_names
-        return self._exporter(SimpleNamespace(on_end=self.spans.append), resource=Resource({}), config=config)
+        return SagaTraces(SimpleNamespace(on_end=self.spans.append), resource=Resource({}), config=config)
 
     def now(self, skip_s=0):
         self._clock = itertools.count(next(self._clock) + skip_s, 0.001)

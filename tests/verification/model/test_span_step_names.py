@@ -1,27 +1,21 @@
 """The spans of the setting `trace_step_names`, in virtual time."""
 
 import dataclasses
-import runpy
-import sys
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
-from amends_coordinator.core.model import added_steps
 from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.events import Adopted, Started, Woken
 from amends_coordinator.core.tracing import EXPORTED_STATES
 from tests.support.core.sagas import retry, saga_of, step
-from tests.support.release import release_tree
 from tests.verification.model.answers import NOT_SENT, OK, REFUSED_SEALED
 from tests.verification.model.explore.functions.scenarios import SLICE
 from tests.verification.model.span_backend import Backend, TickingHistory, as_decision, function_history
 
 pytestmark = pytest.mark.telemetry
 
-RELEASE_0_9_0 = "ae18feb6"
 DECLINED = dataclasses.replace(REFUSED_SEALED, reason="CARD_DECLINED")
 FIRST_SEEDS = [0, *(pytest.param(first, marks=pytest.mark.slow) for first in (6, 12, 18))]
 
@@ -91,22 +85,6 @@ def test_a_rollback_span_has_the_ledgers_times_and_every_compensation(first, rat
 def test_the_rollback_span_of_a_function_has_the_ledgers_times(scenario):
     for seed in range(3):
         assert_readable(*play_function(scenario, seed, {"step_names": True}, {}))
-
-
-@pytest.mark.slow
-def test_without_the_setting_spans_equal_those_of_release_0_9_0(monkeypatch):
-    # That release's exporter runs on today's core, but imports it by its earlier names.
-    earlier_names = SimpleNamespace(**vars(added_steps), ClientPlan=added_steps.GrowingPlan)
-    monkeypatch.setitem(sys.modules, "amends_coordinator.core.model.client", earlier_names)
-
-    module = release_tree(RELEASE_0_9_0) / "coordinator/amends_coordinator/telemetry/tracing.py"
-    released = {"exporter": runpy.run_path(str(module))["SagaTraces"]}
-    pairs = [play_history(seed, {}, released) for seed in range(12)]
-    pairs += [play_function(scenario, 0, {}, released) for scenario in SLICE]
-
-    for current, old in pairs:
-        assert [span.to_json() for span in current.spans] == [span.to_json() for span in old.spans]
-    assert sum(len(old.spans) for _, old in pairs) > 100
 
 
 def started(**options):

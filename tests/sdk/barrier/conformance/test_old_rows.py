@@ -141,7 +141,7 @@ async def test_unknown_hash_of_the_same_run_is_no_proof(participant):
     assert participant.database.effects() == ["s-1", f"undone {done.effect_id}"]
 
 
-async def test_older_coordinator_sends_no_proof(participant):
+async def test_call_without_a_proof(participant):
     done = await participant.do(earlier(), name="ten")
     assert (await participant.find(Step(saga_id="s-1"))).effect_id == done.effect_id
     assert (await participant.undo(Step(saga_id="s-1"))).code is OK

@@ -304,7 +304,7 @@ async def _refused(channel: grpc.aio.Channel) -> None:
 
 @pytest.mark.parametrize("path", [PING, "/grpc.health.v1.Health/Check"])
 async def test_ping_waits_for_the_calls_before_it(path: str) -> None:
-    """The coordinator spreads a burst by this order. Released coordinators ping with a health check."""
+    """The coordinator spreads a burst by this order. It pings with a health check."""
     started = []
 
     async def reserve(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:

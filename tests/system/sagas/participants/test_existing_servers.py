@@ -79,7 +79,7 @@ async def test_retry_stays_forbidden_although_an_interceptor_sets_trailers(on_sq
 
 
 @on_each_server
-async def test_older_node_gets_the_bare_response_with_both_trailers(on_sqlite, serve, seats):
+async def test_caller_that_asks_for_no_wrapper_gets_the_bare_response_with_both_trailers(on_sqlite, serve, seats):
     lacks_response = (*as_step("hold", direction="compensation"), ("amends-lacks-response", "1"))
     async with (
         on_sqlite() as operator,

@@ -67,7 +67,7 @@ async def test_all_calls_of_a_step_go_to_the_participant_that_the_input_names(tm
     saga = choosing()
     async with raw_steps({"a": [LOST], "find_a": [LOST]}) as one, raw_steps({"b": [NO]}) as two:
         async with in_process_coordinator(tmp_path) as coordinator:
-            await coordinator.announce("one", one.address)
+            await coordinator.announce("one", one.address, instance_id="one.checked")
             await coordinator.announce("two", two.address)
             await coordinator.client.start(saga, ScenarioInput(note="one"), saga_id="s")
             await eventually(lambda: len(one.calls("a/lookup")) > 0, what="the action is looked up")

@@ -361,7 +361,7 @@ async def test_rollback_of_a_long_step_goes_before_queued_actions(serve, monkeyp
     ids=["long", "slow", "per_process"],
 )
 async def test_try_call_spends_no_budget_behind_the_calls_of_a_total_limit(serve, options, end_type):
-    """Behind `concurrency=` it gives up, which a released program may rely on for its fallback."""
+    """Behind `concurrency=` it gives up, which a program may rely on for its fallback."""
     vendor = Vendor()
     vendor.is_open.clear()
     service = Service("total.Media", barrier=False)

@@ -208,7 +208,7 @@ async def test_waiting_call_is_dropped_by_a_rollback(cluster, cause, index):
 
 @in_cluster
 async def test_saga_behind_the_head_has_not_passed_its_point_of_no_return(cluster):
-    """S6: a pivot in the head has passed it, because an older node would send that call without a check."""
+    """S6: a pivot in the head has passed it."""
     node = await Mailroom(0).join(cluster)
     ids = await start(node, mail(), 2 * HEAD)
     await node.engine.commands.abort(ids[-1], ACTOR)

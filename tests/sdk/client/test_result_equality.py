@@ -1,4 +1,4 @@
-"""A released program's expected value equals a result that also has fields from a later release."""
+"""A test's expected value equals a result whatever details the result also has."""
 
 from dataclasses import replace
 
