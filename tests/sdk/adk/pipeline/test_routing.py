@@ -151,3 +151,12 @@ async def test_chat_router_in_a_workflow_continues_its_saga_after_a_crash(chat):
     await chat.send("go", kill=lambda event: event.author == order.sub_agents[0].name)
     assert await chat.resume() == COMMITTED
     assert effects == ["a", "b", "committed"]
+
+
+@with_chat
+async def test_answer_to_a_parallel_agent_below_a_router_ends_on_the_sequences_branch(chat):
+    both = ParallelAgent(name="both", sub_agents=[stage("a"), agent("clerk", ("confirm", {"name": "b"}))])
+    await chat.start(router(chat.sequence(both, stage("c"), after_commit=[stage("d")])), True)
+    assert await chat.answer(0) == COMMITTED
+    assert effects == [*"abcd"]
+    assert {each.branch for each in chat.events if each.author in ("Pipeline", "work_c", "work_d")} == {None}
