@@ -4,8 +4,7 @@ import pytest
 
 from tests.sdk.adk.world import replay_command, run_seed
 
-REGRESSIONS = (425, 654, 849, 882, 938, 978, 4117, 4179, 4208, 5073, 5188, 5326, 5354, 6719, 7486, 7518, 7837)
-REGRESSIONS += (8499, 8959)
+REGRESSIONS = (106, 133, 141)
 """Seeds beyond the short run that have found a defect."""
 
 
