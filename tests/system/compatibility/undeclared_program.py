@@ -282,7 +282,8 @@ async def finish(client, stub):
 
     with engine.begin() as connection:
         held = connection.scalar(text("SELECT count(*) FROM held"))
-    print(json.dumps({"outcomes": outcomes, "received": received, "undone": sorted(undone), "held": held}))
+    report = {"outcomes": outcomes, "received": received, "undone": sorted(undone), "held": held}
+    print(json.dumps(report))  # noqa: T201 - the test reads it
 
 
 async def main():

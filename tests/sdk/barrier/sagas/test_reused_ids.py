@@ -124,8 +124,8 @@ def effect_step(sessions):
     return service, debit
 
 
-def step_without_lookup(sessions, *, declared=False, guards_refund=True):
-    service = Service(service_name(), guarantee=Guarantee.BARRIER, **({"barrier": sessions} if declared else {}))
+def step_without_lookup(sessions, *, guards_refund=True):
+    service = Service(service_name(), barrier=sessions, guarantee=Guarantee.BARRIER)
 
     @service.step
     def debit(order: Order) -> Receipt:
@@ -273,10 +273,9 @@ def test_compensation_notices_what_the_lookup_could_not(bank):
     assert bank.balance == 90
 
 
-@pytest.mark.parametrize("declared", [True, False])
-def test_compensation_without_a_block_does_not_get_the_other_response(bank, declared):
+def test_compensation_without_a_block_does_not_get_the_other_response(bank):
     def form(sessions):
-        return step_without_lookup(sessions, declared=declared, guards_refund=False)
+        return step_without_lookup(sessions, guards_refund=False)
 
     assert_stopped(twice(bank, {"amount": 10}, {"amount": 60, **NEVER_ARRIVES}, form), COMPENSATION_FAILED)
     assert bank.balance == 90
@@ -583,7 +582,7 @@ def test_family_whose_work_is_still_there_commits_again(bank, shape):
 
 def test_child_does_not_refund_what_its_parent_has_refunded(bank):
     """The action never arrives, so only its compensation meets the old rows."""
-    bank.service, bank.debit = step_without_lookup(bank.sessions, declared=True)
+    bank.service, bank.debit = step_without_lookup(bank.sessions)
     family = Family(bank)
     run(lambda: bank.play(family.saga("child", fails=True), Order(60)))
     now = run(lambda: bank.play(family.saga("child", retry=ONCE), Order(60), requests={"action"}))
