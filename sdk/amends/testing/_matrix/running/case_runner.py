@@ -67,6 +67,9 @@ if TYPE_CHECKING:
 INFORMATIONAL_REASONS = frozenset({saga_pb2.DeadLetter.REASON_ABORT_TOO_LATE, saga_pb2.DeadLetter.REASON_TIMED_OUT})
 """Dead letter reasons with no call to retry."""
 
+UNANSWERED_REASONS = frozenset({saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN, saga_pb2.DeadLetter.REASON_BUDGET_SPENT})
+"""Dead letter reasons of a call that may have run."""
+
 INTERNAL_ERROR_REASONS = frozenset({saga_pb2.DeadLetter.REASON_DRIVER_FAILED, saga_pb2.DeadLetter.REASON_UNREADABLE})
 
 ENDED = frozenset({saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED})
@@ -306,6 +309,9 @@ class CaseRunner:
                 return self._give_up(saga, "and no retry helps")
 
     def _retry_may_double(self, letter: saga_pb2.DeadLetter) -> bool:
+        if letter.reason not in UNANSWERED_REASONS:
+            return False
+
         direction = saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()
         is_delayed = bool(self._delayed)
         return self.script.retry_may_double(letter.saga_id, letter.step, direction, has_delayed_requests=is_delayed)
@@ -385,6 +391,8 @@ class CaseRunner:
         calls = [call for call in calls if (call.step, call.direction) == (letter.step, ACTION)]
         # A tried child that has rolled back without proof has no reply, and cannot be retried either.
         replies = [reply for call in calls for reply in ([call.outcome] if call.is_child else call.replies)]
+        # A crash may have lost an injected rejection, which only a call that is never repeated cannot get again.
+        replies += [call.outcome for call in calls[-1:] if not call.is_repeatable and call.outcome in REJECTIONS]
         is_unknown = letter.reason == saga_pb2.DeadLetter.REASON_OUTCOME_UNKNOWN
         return is_unknown and bool(replies) and replies[-1] in REJECTIONS and SUCCEEDED not in replies
 

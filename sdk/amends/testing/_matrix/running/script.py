@@ -198,16 +198,19 @@ class Script(RunFactory):
     def retry_may_double(self, saga_id: str, step: str, direction: str, *, has_delayed_requests: bool) -> bool:
         """Whether a fault has hidden the outcome of a call with `Guarantee.NONE`, which may have taken effect."""
         calls = [call for call in self.calls_of(saga_id) if (call.step, call.direction) == (step, direction)]
-        if not calls or calls[-1].is_repeatable or calls[-1].outcome not in ("", UNKNOWN):
+        if not calls or calls[-1].is_repeatable:
             return False
 
-        replies = calls[-1].replies
-        if not replies:
+        last = calls[-1]
+        if not last.replies:
             return has_delayed_requests
+        if last.replies[-1] != UNKNOWN:
+            return last.replies[-1] == SUCCEEDED
+
+        # A handler that has failed by itself is retried, so that the case reports one that always fails.
         target = (self._path(saga_id) + step, direction)
         was_hit = any(injector.fire_count and injector.at == target for injector in self.injectors)
-        # A handler that has failed by itself is retried, so that the case reports one that always fails.
-        return was_hit or replies[-1] != UNKNOWN or not calls[-1].outcome
+        return was_hit or last.incarnation < self.incarnation
 
     async def _deliver(self, site: CallSite, observed: ObservedCall, send: Send) -> Answer:
         """Send one copy of a request, and record and check the handler's own answer."""
