@@ -418,6 +418,7 @@ class Operator:
         forced = self._saga.operator == "force"
         if forced:
             self._evidence.accepted.add("force")
+        self._evidence.accepted.add(f"retry:{letter.step}")
 
         request = pb.RetryDeadLetterRequest(
             dead_letter_id=letter.dead_letter_id, **AUDIT, forced=forced, omit_saga=True

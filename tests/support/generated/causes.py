@@ -2,7 +2,7 @@
 
 import math
 
-from tests.support.generated.scenario import EXACT_GUARDS, LONG_TIMEOUT_S, NEVER, PIECE_S
+from tests.support.generated.scenario import EXACT_GUARDS, LONG_TIMEOUT_S, NEVER, PIECE_S, UNGUARDED
 
 INTERRUPTIONS = ("crash", "ledger_outage", "lose_write_reply", "processes", "restore", "clock_correction")
 """Prefixes of the incidents that can leave a call in flight without an outcome. "processes" is the chaos test."""
@@ -105,8 +105,10 @@ class Causes:
 
         lost = max((fault.count for fault in faults), default=0) + (step.behavior == "fail") + (step.codes == "removed")
         lost += self._restart_count(step) + (step.behavior == "hang")
-        lost += step.at_most_once and self._pauses_midway(step)  # Any other step resumes at no cost.
-        has_one_chance = step.at_most_once or step.window_s or step.conflicts or self._outlives_service_window(step)
+        only_reads = step.form in ("read_only", "poll") and not step.waives_compensation
+        is_sent_once = step.at_most_once or (step.guard in UNGUARDED and not only_reads)
+        lost += is_sent_once and self._pauses_midway(step)  # Any other step resumes at no cost.
+        has_one_chance = is_sent_once or step.window_s or step.conflicts or self._outlives_service_window(step)
         has_small_budget = step.retry or step.form == "poll"
         return (
             lost > 3

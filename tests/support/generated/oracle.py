@@ -10,6 +10,7 @@ must say `unproven` too.
 The rules, by the names that a violation prints:
 
 * `missing-effect`, `duplicated`, `undone-but-committed`: a due effect does not exist exactly once.
+* `undone-twice`: the coordinator repeated a compensation that does not deduplicate.
 * `effect-left`, `undo-without-effect`, `skipped-step-called`: an effect remains after a rollback, or a call did work
   that was not due.
 * `out-of-order`, `repeated`, `wrong-request`: calls broke the dependency order or `at_most_once`, followed a purge, or
@@ -319,7 +320,12 @@ class Oracle:
 
         outlives_key = (step.window_s and "force" in self._evidence.accepted) or self._causes.can_misjudge_window(step)
         is_deleted = step.conflicts and step.codes == "already_done" and undone  # which frees the resource's name
-        may_repeat = (step.guard in UNGUARDED and not step.child) or step.form == "effect" or outlives_key or is_deleted
+        may_repeat = (
+            (self._may_be_sent_twice(step, name) and not step.child)
+            or step.form == "effect"
+            or outlives_key
+            or is_deleted
+        )
         is_excused = self._is_excused(step)
         by_hand = sum(row.detail == BY_HAND for row in undone) if step.form == "effect" else 0
         if len(done) - by_hand > 1 and not (is_excused and may_repeat):
@@ -329,6 +335,8 @@ class Oracle:
         is_unmatched = len(set(tickets)) < len(tickets) or not set(tickets) <= {row.ticket for row in done}
         if is_unmatched and not (is_excused and step.guard in UNGUARDED):
             yield "undo-without-effect", counts
+        if step.guard in UNGUARDED and len(set(tickets)) < len(tickets) and not self._may_be_sent_twice(step, name):
+            yield "undone-twice", counts
         if self._committed and len(undone) > by_hand:
             yield "undone-but-committed", counts
 
@@ -338,6 +346,10 @@ class Oracle:
         may_be_late = is_excused and step.form in UNDOABLE_FORMS and _may_run(step) and not step.child
         if due is False and live and not may_be_late:
             yield "effect-left", f"the saga is {state}, but {counts}"
+
+    def _may_be_sent_twice(self, step, name):
+        """S16: only an operator's retry, or a restore that lost writes, repeats a call that does not deduplicate."""
+        return step.guard in UNGUARDED and (self._was("retry", name) or self._causes.loses_writes)
 
     def _check_timing(self, step, name):
         """S11 and L2: effects precede the news of the outcome, and wait only for what they must."""

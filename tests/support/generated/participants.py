@@ -422,7 +422,6 @@ TOTAL = "total_concurrency" if "total_concurrency" in inspect.signature(Service)
 SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
     "rolling": {"guarantee": Guarantee.BARRIER},
-    "provider": {"guarantee": Guarantee.KEY},
     "upgraded": {"guarantee": Guarantee.KEY, "idempotency_window": timedelta(days=1), "aliases": ["generated.Former"]},
     "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4), TOTAL: 4, "rate": 1_000},
 }
@@ -452,7 +451,8 @@ def service_of(database, guard, *, declares=False, has_limits=False):
     service = Service(f"generated.{guard.title()}", **options | (low_limits if has_limits else {}))
     # The definitions come from a service with plain steps, so this also tests a step that was converted.
     is_transaction = declares and guard == "barrier"
-    declare_findable, session = (service.transaction, [Session]) if is_transaction else (service.step, [])
+    declare = partial(service.step, guarantee=Guarantee.KEY) if guard == "provider" else service.step
+    declare_findable, session = (service.transaction, [Session]) if is_transaction else (declare, [])
     findable = {"concurrency": 64, TOTAL: 32, "rate": 10_000, "aliases": ["do_found"]} if guard == "barrier" else {}
 
     def function(name, body, *parameters, returns):
@@ -479,17 +479,17 @@ def service_of(database, guard, *, declares=False, has_limits=False):
 
     steps = SimpleNamespace(
         service=service,
-        do=service.step(function("do", handlers.do, Work, returns=Receipt)),
+        do=declare(function("do", handlers.do, Work, returns=Receipt)),
         do_findable=declare_findable(function("do_findable", handlers.do, Work, *session, returns=Receipt), **findable),
-        release=service.step(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
-        refund=service.step(function("refund", handlers.refund, Refund, returns=None)),
-        find=service.step(function("find", handlers.find, Query, returns=Receipt)),
-        read=service.step(function("read", handlers.read, Work, returns=Receipt), concurrency=2, rate=500),
+        release=declare(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
+        refund=declare(function("refund", handlers.refund, Refund, returns=None)),
+        find=declare(function("find", handlers.find, Query, returns=Receipt)),
+        read=declare(function("read", handlers.read, Work, returns=Receipt), concurrency=2, rate=500),
     )
 
     if guard in HANDLER_GUARDS:  # only these, because every method takes time to register
-        steps.page = service.step(function("page", handlers.page, Page, returns=None))
-        steps.schedule = service.step(function("schedule", handlers.schedule, Timing, returns=Timing))
+        steps.page = declare(function("page", handlers.page, Page, returns=None))
+        steps.schedule = declare(function("schedule", handlers.schedule, Timing, returns=Timing))
 
     steps.do.compensate(function("compensate", compensate, Work, Receipt | None, returns=None))
     steps.do_findable.compensate(function("compensate", compensate, Work, Receipt | None, *session, returns=None))

@@ -20,7 +20,7 @@ PARTICIPANTS = {
 * upgraded: like key, until a redeployment adds `barrier.transaction`.
 * rolling: declares and uses `barrier.transaction`, but during a rollout an old instance is like key.
 * none: every call takes effect.
-* naive: like none, but its steps declare no guarantee.
+* naive: like none, but its steps declare no guarantee, which must have the same result.
 """
 STATIC = "legacy"
 """This participant is static, and has only protobuf services."""

@@ -12,7 +12,7 @@ import grpc
 from acme.v1 import charges_pb2_grpc
 from acme.v1.charges_pb2 import Charge, CreateChargeRequest, GetChargeRequest, RefundChargeRequest, RefundChargeResponse
 from acme.v1.price_pb2 import Price
-from amends import Codes, Retry, Saga, key_uuid, method
+from amends import Codes, Guarantee, Retry, Saga, key_uuid, method
 from amends.v1 import registry_service_pb2 as pb
 from scenario.v1.scenario_pb2 import ScenarioInput
 from tests.support.scenarios.processes import Process
@@ -43,9 +43,8 @@ def charging(
     for number, account in enumerate(accounts, start=1):
         # The service deduplicates on its own request field, so the key goes there.
         charge = CreateCharge(request_id=saga.key_uuid, account=account, price=Price(currency="EUR", amount=5))
-        step = saga.step(
-            f"charge{number}", charge, codes=REPEATED, timeout=timeout, retry=retry, participant=participant
-        )
+        options = {"timeout": timeout, "retry": retry, "participant": participant}
+        step = saga.step(f"charge{number}", charge, guarantee=Guarantee.KEY, codes=REPEATED, **options)
         step.looked_up_by(GetCharge(request_id=saga.action_key_uuid), retry=QUICK)
         step.compensated_by(RefundCharge(request_id=saga.action_key_uuid), retry=QUICK)
     return saga

@@ -91,6 +91,7 @@ EXEMPT = {
         "Service.__init__(barrier_attribute)",
     ),
     "every generated transaction writes, and `Service.step` has the same option": ("Service.transaction(read_only)",),
+    "a transaction refuses it, and `Service.step` has the same option": ("Service.transaction(guarantee)",),
     "no generated function is renamed": ("Service.saga(aliases)",),
     "it erases the records that the oracle reads, and changes no outcome": (
         *(f"PurgeSaga({field})" for field in ("saga_id", "validate_only", "reason", "claimed_actor")),

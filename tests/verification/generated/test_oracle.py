@@ -68,7 +68,7 @@ def rules(steps, summary, history, *, saga=None, incidents=(), **told):
         ((A, Step("b", guard="key", faults=LOSSY)), COMPENSATED, "+a -a +b", ["effect-left"]),
         ((A, Step("b", guard="key", faults=LOSSY)), UNPROVEN, "+a +b", ["effect-left"]),
         ((Step("b", guard="key", faults=LOSSY),), UNPROVEN, "+b +b", ["duplicated"]),
-        ((Step("b", guard="none", faults=LOSSY),), UNPROVEN, "+b +b", []),
+        ((Step("b", guard="none", faults=LOSSY),), UNPROVEN, "+b +b", ["duplicated"]),
         ((Step("b", "pivot", guard="none", faults=LOSSY),), UNPROVEN, "+b", ["effect-left"]),
         (
             (Step("a", "retriable", best_effort=True),),
@@ -162,7 +162,9 @@ def test_only_an_unproven_commit_of_a_plain_resume_has_unclaimed_steps(resume, u
 def test_commit_excuses_a_duplicate_only_if_its_client_was_told(told, expected):
     step = Step("b", guard="none", faults=LOSSY)
     outcomes = [Outcome("COMMITTED", 5, unproven=told)]
-    assert rules((step,), COMMITTED._replace(unproven=True), "+b +b", outcomes=outcomes) == expected
+    assert (
+        rules((step,), COMMITTED._replace(unproven=True), "+b +b", outcomes=outcomes, accepted={"retry:b"}) == expected
+    )
 
 
 @pytest.mark.parametrize(

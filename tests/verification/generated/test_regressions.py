@@ -51,7 +51,7 @@ def test_scenario_passes(name):
 
 RESET = (CallFault("reset"),)
 SLOW_CHILD = Saga("child", (Step("a", "sleep", wait_s=10), Step("b")))
-UNGUARDED_CHILD = Saga("child", (Step("a", guard="none", faults=RESET),))
+UNGUARDED_CHILD = Saga("child", (Step("a", "pivot", guard="none", faults=RESET),), operator="retry")
 RULES = {
     "must_abort_child": (
         guards,
@@ -72,7 +72,11 @@ RULES = {
         ),
     ),
     "_length_us": (flow, "woke-early", Saga("s", (Step("a", "sleep", reads="input", until=True), Step("b")))),
-    "_is_static": (requests, "duplicated", Saga("s", (Step("a", guard="naive", participant="legacy", faults=RESET),))),
+    "forbids_repeat": (
+        guards,
+        "duplicated",
+        Saga("s", (Step("a", guard="naive", participant="legacy", faults=RESET),)),
+    ),
     "_barrier_changed": (
         requests,
         "effect-left",

@@ -100,7 +100,7 @@ def test_due_time_is_the_same_once_new_calls_are_indexed(has_children, monkeypat
         return before
 
     monkeypatch.setattr(decide, "_due_time", checked)
-    for seed in range(4):
+    for seed in range(12):
         list(History(seed, has_children=has_children))
     assert compared
     assert [pair for pair in compared if pair[0] != pair[1]] == []

@@ -91,7 +91,7 @@ async def test_lost_response_is_looked_up(tmp_path: Path) -> None:
     answered = Charge()
     assert action.response.Unpack(answered)
     assert answered == charge
-    assert saga.unproven  # the action was retried, and no guarantee is declared
+    assert not saga.unproven
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from tests.support.api.samples import files_of
 from tests.support.scenarios.acme import CreateCharge, GetCharge, RefundCharge
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.raw import Reply, raw_steps
-from tests.support.scenarios.sagas import QUICK, Do, Undo
+from tests.support.scenarios.sagas import QUICK, Do, Find
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
 
@@ -20,20 +20,21 @@ REJECTED = [Reply(code=grpc.StatusCode.FAILED_PRECONDITION)]
 
 
 @pytest.mark.parametrize(
-    ("static", "guarantee", "replies", "unproven"),
+    ("static", "of_step", "of_call", "call_count", "unproven"),
     [
-        pytest.param(True, None, {"a": LOST_ONCE}, True, id="retried_action"),
-        pytest.param(True, None, {"b": REJECTED, "undo_a": LOST_ONCE}, True, id="retried_compensation"),
-        pytest.param(True, None, {}, False, id="no_retry"),
-        pytest.param(True, Guarantee.KEY, {"a": LOST_ONCE}, False, id="declared"),
-        pytest.param(False, None, {"a": LOST_ONCE}, False, id="self_registered"),
+        pytest.param(True, None, None, 1, False, id="undeclared"),
+        pytest.param(False, None, None, 1, False, id="undeclared_and_self_registered"),
+        pytest.param(True, Guarantee.KEY, None, 2, False, id="declared"),
+        pytest.param(True, None, Guarantee.KEY, 2, True, id="may_be_a_default"),
+        pytest.param(False, None, Guarantee.KEY, 2, False, id="self_registered"),
     ],
 )
-async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, guarantee, replies, unproven):
-    """S3, S4: the call may have run twice."""
+async def test_retry_needs_a_declared_guarantee(tmp_path, static, of_step, of_call, call_count, unproven):
+    """S4, S16: `Find` stands for a compensation whose method declares nothing."""
     saga = Saga("pay", input=scenario_pb2.ScenarioInput)
-    for name in "ab":
-        saga.step(name, Do(name=name), guarantee=guarantee).compensated_by(Undo(name=name), retry=QUICK)
+    saga.step("a", Do(name="a"), guarantee=of_step).compensated_by(Find(), guarantee=of_call, retry=QUICK)
+    saga.pivot("b", Do(name="b"))
+    replies = {"b": REJECTED, "undo_a": LOST_ONCE}
 
     async with raw_steps(replies) as participant, in_process_coordinator(tmp_path) as coordinator:
         if static:
@@ -42,11 +43,13 @@ async def test_retry_without_a_declared_guarantee_is_unproven(tmp_path, static, 
             request = pb.RegisterParticipantRequest(name="steps", connection=connection, descriptors=files)
             await coordinator.registry.RegisterParticipant(request)
         else:
-            await coordinator.announce("steps", participant.address)
+            await coordinator.announce("steps", participant.address, instance_id="i-1.checked")
 
         handle = await coordinator.client.start(saga, scenario_pb2.ScenarioInput(), saga_id="s")
         await handle.wait()
         assert (await coordinator.client.get("s")).unproven is unproven
+
+    assert len(participant.calls("a/compensation")) == call_count
 
 
 @pytest.mark.parametrize("attempts", [1, 2], ids=["looked_up", "retried"])
