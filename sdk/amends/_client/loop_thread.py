@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
@@ -133,11 +134,13 @@ class _Process:
         """Return this process's loop, and start it if necessary."""
         refuse_green_threads()
         if self._broken:
-            raise ClientClosedError(
+            message = (
                 "this process was forked while grpc.aio was in use, so gRPC cannot work in it; end watches and close "
                 "other grpc.aio channels and servers before the fork, start embedded mode after the fork (no "
                 "--preload), or use the spawn start method"
             )
+            logging.getLogger("amends.client").error(message)  # By default, Django answers 500 and prints no exception.
+            raise ClientClosedError(message)
         with self._lock:
             if not self._has_loop():
                 self._loops.append(LoopThread())

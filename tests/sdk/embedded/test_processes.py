@@ -157,7 +157,7 @@ def test_first_request_fails_with_advice_if_gunicorn_preloads(terminal, url):
         assert http.get(f"http://{terminal.address(7300)}/order").status_code == 500
 
     server.process.terminate()
-    assert "drop gunicorn's --preload" in server.finish()
+    assert "start embedded mode after the fork (no --preload)" in server.finish()
 
 
 @pytest.mark.parametrize(("options", "patched"), [("", "threading"), ("thread=False", "selectors")])
