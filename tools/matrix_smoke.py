@@ -36,7 +36,7 @@ class Order:
     amount: int
 
 
-service = amends.Service(f"smoke.{NAME}", barrier=False)
+service = amends.Service(f"smoke.{NAME}", barrier=False, ignore_database_writes=True)
 
 
 @service.step

@@ -119,7 +119,7 @@ async def test_attempts_of_an_http_step_say_what_happened(shop, reply, texts):
 
     async def work(_card):
         async with httpx.AsyncClient(transport=httpx.MockTransport(vendor)) as api:
-            await send(api, "POST", "http://127.0.0.1/charges")
+            await send(api, "POST", "http://127.0.0.1/charges", ignore_database_writes=True)
 
     charge = (await saga_with_step(shop, work)).intents[1]
 

@@ -20,7 +20,7 @@ PARALLEL_PAYOUTS = 5
 
 sessions = sessionmaker()
 accounts = Service("payouts.Accounts", barrier=sessions)
-batches = Service("payouts.Batches", guarantee=Guarantee.KEY, barrier=False)
+batches = Service("payouts.Batches", guarantee=Guarantee.KEY, barrier=False, ignore_database_writes=True)
 api = httpx.AsyncClient(base_url=os.environ.get("PAYOUT_API", ""), trust_env=False)
 
 
