@@ -275,7 +275,6 @@ ARGUMENTS = "sku=order.sku, cents=order.cents"
 PARAMETERS = "sku: str, cents: int"
 TAKES_CLASS = member("class Item:\n    sku: str", "cents: int") | {
     "models.Item(sku=order.sku)": ITEM,
-    '"shop.Stock"': '"shop.Stock", barrier=False',
     "item: models.Item, hold: models.Hold | None": "response: models.Hold | None, item: models.Item",
     "item, hold)": "item, response)",
 }
