@@ -1,5 +1,8 @@
 """Walks a tree of agents."""
 
+# ADK deprecates its loop and parallel agents, but a `Workflow` cannot yet replace them below an agent.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
@@ -40,7 +43,7 @@ def reachable(agents: Iterable[BaseAgent]) -> list[BaseAgent]:
 
 
 def tools_of(agent: BaseAgent) -> Sequence[object]:
-    return agent.tools if isinstance(agent, LlmAgent) else ()
+    return getattr(agent, "tools", ()) if isinstance(agent, LlmAgent) else ()
 
 
 def is_in_sequence(agent: BaseAgent) -> bool:
@@ -59,6 +62,10 @@ def is_custom(node: object) -> bool:
 
 def custom_ancestor(agent: BaseAgent) -> BaseAgent | None:
     return next(filter(is_custom, ancestors(agent)), None)
+
+
+def has_parallel_parent(agent: BaseAgent) -> bool:
+    return isinstance(agent.parent_agent, ParallelAgent)
 
 
 def has_router(agent: BaseAgent) -> bool:

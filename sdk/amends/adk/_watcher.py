@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from google.adk.agents import BaseAgent, LlmAgent, ParallelAgent
+from google.adk.agents import BaseAgent, LlmAgent
 from google.adk.events import Event, EventActions
 from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.tools.agent_tool import AgentTool
@@ -17,7 +17,14 @@ from amends.adk._refusals import USE_ADK_PARENTS, check_agent, check_tool, runs_
 from amends.adk._run import BRANCH, CALL, WATCHER, Run, RunningCall
 from amends.adk._steps import call_digest, call_of, declined
 from amends.adk._tool import SagaTool
-from amends.adk._tree import custom_ancestor, descendants, escalates_to_a_loop, is_custom, is_in_sequence
+from amends.adk._tree import (
+    custom_ancestor,
+    descendants,
+    escalates_to_a_loop,
+    has_parallel_parent,
+    is_custom,
+    is_in_sequence,
+)
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -209,7 +216,7 @@ class Watcher(BasePlugin):
         # If a sibling pauses, a `ParallelAgent` runs each agent again that has not recorded its end.
         ctx = callback_context.get_invocation_context()
         is_unrecorded = ctx.is_resumable and is_custom(agent) and not ctx.end_of_agents.get(agent.name)
-        if is_unrecorded and isinstance(agent.parent_agent, ParallelAgent) and not run.open_questions(ctx.branch):
+        if is_unrecorded and has_parallel_parent(agent) and not run.open_questions(ctx.branch):
             actions = EventActions(end_of_agent=True, state_delta=run.own_steps_change(ctx.branch))
             end = Event(invocation_id=ctx.invocation_id, author=agent.name, branch=ctx.branch, actions=actions)
             self.unrecorded_ends.append(end)

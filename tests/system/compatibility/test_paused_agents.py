@@ -1,4 +1,4 @@
-"""Agent pipelines that the released SDK left paused or interrupted continue on this one."""
+"""Agent pipelines that the released SDK left paused or interrupted finish or roll back on this one."""
 
 import os
 import sys
@@ -31,7 +31,7 @@ async def resume(address, database, session):
 
 
 @pytest.mark.sampled(1)
-async def test_released_pipeline_resumes_without_repeating_a_step(later_release, tmp_path):
+async def test_released_pipeline_resumes_without_repeating_a_step(later_release, tmp_path, request):
     database = str(tmp_path / "sessions.db")
     async with in_process_coordinator(tmp_path) as node:
         server = ParticipantServer("payments", coordinator=node.address)
@@ -42,4 +42,9 @@ async def test_released_pipeline_resumes_without_repeating_a_step(later_release,
             async with spawn_async(*command, cwd=CHECKOUT, env=environment) as process:
                 assert await process.wait() == 0
             outcomes = [await resume(node.address, database, session) for session in ("first", "second", "crashed")]
-    assert outcomes == [("committed", "bcz"), ("committed", "abcz"), ("committed", "abcz")]
+
+    if request.node.callspec.params["later_release"] == "release_0_1_0_second":
+        # Its step names do not say which call added them, so no event proves that a step's call has finished.
+        assert outcomes == [("compensated", "")] * 3
+    else:
+        assert outcomes == [("committed", "bcz"), ("committed", "abcz"), ("committed", "abcz")]
