@@ -3,6 +3,8 @@
 Most look at the attempts that a program really made, so that a known change excuses as few programs as possible.
 """
 
+from collections import Counter
+
 from tests.verification.plain_asyncio.programs import READS
 
 UNKNOWN_FAULTS = ("lost_request", "lost_reply", "hang")
@@ -40,3 +42,19 @@ def tried_child_lost_reply(comparison):
     children = [node.saga for node in comparison.program.nodes if node.saga and node.kind == "try_call"]
     named = {node.name for child in children for node in child.nodes if "named" in (node.options or ())}
     return any(attempt.step in named and attempt.fault in UNKNOWN_FAULTS for attempt in comparison.after.attempts)
+
+
+def steps_without_guarantee(program):
+    return {node.name for node in program.nodes if "no_guarantee" in (node.options or ())}
+
+
+def has_step_without_guarantee(comparison):
+    return bool(steps_without_guarantee(comparison.program))
+
+
+def repeated_call_without_guarantee(comparison):
+    """Whether the earlier release made more attempts at a step with `Guarantee.NONE` than the later one."""
+    names = steps_without_guarantee(comparison.program)
+    before = Counter((each.step, each.direction) for each in comparison.before.attempts if each.step in names)
+    after = Counter((each.step, each.direction) for each in comparison.after.attempts if each.step in names)
+    return any(0 < count < before[call] for call, count in after.items())

@@ -22,7 +22,7 @@ import pickle
 import subprocess
 import sys
 from functools import partial
-from operator import lt
+from operator import gt, lt, ne
 from random import Random
 
 import pytest
@@ -55,7 +55,23 @@ from tests.verification.plain_asyncio.rehearsed import rehearse
 
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.virtual_time, pytest.mark.timeout(1200)]
 
-ACCEPTED_SINCE = {RELEASE_0_11_0: []}
+CHARGES_ONCE = "tests/sdk/testing/test_lost_replies.py::test_python_step_is_repeated_as_it_declares"
+ACCEPTED_SINCE = {
+    RELEASE_0_11_0: [
+        Fix(
+            "A call with `Guarantee.NONE` that may have run was sent again.",
+            situations.repeated_call_without_guarantee,
+            dict.fromkeys(("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "end_s"), ne),
+            test=CHARGES_ONCE,
+        ),
+        Fix(
+            "Such a step got a warning that it might be repeated, which also failed `amends check --strict`.",
+            situations.has_step_without_guarantee,
+            {"warnings": lambda old, new: len(old) > len(new), "check_status": gt},
+            test=CHARGES_ONCE,
+        ),
+    ]
+}
 """The intended differences from the previous release. `gt` lets a time, a set or a flag only decrease, `lt` increase.
 
 Each entry is a `Fix`, which names a test in which the release's result is wrong in real state.
