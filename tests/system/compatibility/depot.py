@@ -39,7 +39,7 @@ RELEASE = [int(number) for number in amends.__version__.split(".")[:2]]
 LONG_SLEEPS = [0, 4]
 LOCKS = [0, 5]
 FUNCTIONS = [0, 6]
-SAVEPOINTS = [0, 7]
+TRIED_CALLS = [0, 7]
 RECOVERED_RESPONSES = [0, 8]
 QUESTIONS = [0, 8]
 CHECKS = [0, 9]
@@ -163,14 +163,15 @@ if RELEASE >= FUNCTIONS:
         return await saga.pivot("deliver", book(booked))
 
 
-if RELEASE >= SAVEPOINTS:
+if RELEASE >= TRIED_CALLS:
 
     @depot.saga(timeout=HOUR, signals={"approval": Reply})
     async def detour(saga: amends.RunningSaga, parcel: Parcel) -> Parcel:
-        with suppress(amends.StepFailed):
-            async with saga.savepoint():
-                await saga.call("first", book(Parcel("cup")))
-                await saga.try_call("second", book(Parcel("lost")))
+        await saga.call("first", book(Parcel("cup")))
+        try:
+            await saga.try_call("second", book(Parcel("lost")))
+        except amends.StepFailed:
+            await saga.compensate("first")
         await saga.wait_for("approval", Reply)
         return await saga.call("third", book(parcel))
 
@@ -267,7 +268,7 @@ async def begin_functions(client, batch):
         await client.start(delivery, Parcel("tea"), saga_id=f"{batch}-delivery")
         await until_intent(client, f"{batch}-delivery", "approval-1")
 
-    if RELEASE >= SAVEPOINTS:
+    if RELEASE >= TRIED_CALLS:
         await client.start(detour, Parcel("tea"), saga_id=f"{batch}-detour")
         await until_intent(client, f"{batch}-detour", "approval-1")
 
@@ -290,7 +291,7 @@ async def finish_functions(client, batch, release):
         assert await approve(delivery) == Parcel("tea")
         assert effects_of(f"{batch}-delivery") == ["book tea", "book tea"]
 
-    if release >= SAVEPOINTS:
+    if release >= TRIED_CALLS:
         assert await approve(detour) == Parcel("tea")
         assert effects_of(f"{batch}-detour") == ["book cup", "cancel cup", "book tea"]
 
