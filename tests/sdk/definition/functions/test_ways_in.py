@@ -15,6 +15,7 @@ from google.protobuf.json_format import ParseDict
 from amends import InvalidRequestError, Rejected, Saga, nested
 from amends._client.start_requests import StoredStart, start_request
 from amends._definition.payloads import message_class
+from amends.participant._dispatch.python_steps import handlers
 from amends.testing import Rehearsal, run
 from amends.v1.operator_service_pb2 import RerunSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -229,6 +230,19 @@ def test_value_from_a_copy_of_the_class_with_another_version_is_checked(recorder
         recorder.play(saga, OtherClass(lenient(-500)))
 
     recorder.play(saga, OtherClass(lenient(5)))
+    assert recorder.calls == [("debit", Debit(5))]
+
+
+def test_without_a_service_that_has_the_class_only_a_value_from_a_constructor_starts(recorder, monkeypatch):
+    members = {"__post_init__": lambda _self: None, "__amends_version__": 2}
+    other_version = make_dataclass("CheckedDataclass", [("amount", int)], namespace=members)
+    saga = debiting(recorder, Shape(CheckedDataclass))
+    monkeypatch.setattr(handlers, "codec_named", lambda _name: None)  # as in a process without the class
+
+    with pytest.raises(Refused, match=r"Call builds\(CheckedDataclass\)"):
+        recorder.play(saga, Grpcurl('{"amount": 5}'))
+
+    recorder.play(saga, OtherClass(other_version(5)))
     assert recorder.calls == [("debit", Debit(5))]
 
 
