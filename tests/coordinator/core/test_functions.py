@@ -79,11 +79,6 @@ class Function:
         return delay_s
 
 
-def awaiting(outcome_count, wait):
-    """The suspension of a function that has not passed its point of no return."""
-    return Suspension(outcome_count, (wait,), early_waits=(wait.name,))
-
-
 def test_coordinator_and_sdk_share_names_and_limits():
     """The core imports nothing from the SDK, so it has copies."""
     assert LAUNCH == saga_functions.LAUNCH_STEP
@@ -223,21 +218,13 @@ def test_restored_function_keeps_its_timeout_after_an_overdue_pivot():
     function.restore()
     function.wake()
     function.answer("pay", "FAILED_PRECONDITION sealed")
-    function.end(awaiting(1, added_wait("card-1", StepRole.SIGNAL)))
+    function.end(Suspension(1, (added_wait("card-1", StepRole.SIGNAL),)))
     assert [letter.reason for letter in function.saga.dead_letters] == ["TIMED_OUT", "OUTCOME_UNKNOWN"]
 
     for letter in function.saga.dead_letters:
         function.command(ResolveDeadLetter, letter=letter.id, resolution=Resolution.HAPPENED, actor="operator")
     assert [function.wake(), function.wake()] == [0, 5]
     assert function.saga.dead_letters[2].last_error == FUNCTION_OVERDUE
-
-
-def test_worker_that_does_not_mark_an_early_wait_is_refused():
-    """S6: the coordinator would take the wait for one that may end after the point of no return."""
-    function = Function(function_of())
-
-    with pytest.raises(CommandRefusedError, match="upgrade amends at the saga's worker"):
-        function.end(Suspension(0, (added_wait("stop-1", StepRole.SIGNAL),)))
 
 
 def test_full_saga_refuses_steps_and_waits_but_replays_and_commits(monkeypatch):
@@ -250,7 +237,7 @@ def test_full_saga_refuses_steps_and_waits_but_replays_and_commits(monkeypatch):
     with pytest.raises(CommandRefusedError, match="limit of 2 steps"):
         function.add(added_call(read("b")))
     with pytest.raises(CommandRefusedError, match="limit of 2 steps"):
-        function.end(awaiting(1, added_wait("pause", StepRole.SLEEP, 1)))
+        function.end(Suspension(1, (added_wait("pause", StepRole.SLEEP, 1),)))
 
     function.add(added_call(read("a")))
     function.end(RunOutput(b""))
@@ -266,7 +253,7 @@ def test_full_queue_refuses_a_new_signal_and_loses_no_accepted_one(monkeypatch):
         function.command(Signal, step="card", payload=b"3")
 
     for number in (1, 2):
-        function.end(awaiting(number - 1, added_wait(f"card-{number}", StepRole.SIGNAL)))
+        function.end(Suspension(number - 1, (added_wait(f"card-{number}", StepRole.SIGNAL),)))
         assert function.saga.intent(f"card-{number}", ACTION).signal == b"%d" % number
 
 

@@ -78,10 +78,6 @@ EXEMPT = {
             "FunctionStep.__init__",
         ),
     ),
-    "they are aliases, which tests/sdk/client/test_argument_names.py compares with the current names": (
-        *(f"OpenSaga.{each}(undo{option})" for each in ("call", "effect") for option in ("", "_timeout", "_retry")),
-        *(f"SagaClient.{each}(timeout)" for each in ("run", "open", "attach")),
-    ),
     "they concern JSON payloads, which the differential test draws": (
         "Saga.__init__(built_by)",
         "Service.builds",

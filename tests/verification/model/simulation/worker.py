@@ -53,8 +53,7 @@ class Run:
                 return RunError("FUNCTION_RAISED")
 
             waits = (*listeners, step) if step.role in DECLARED_ROLES else listeners
-            early_waits = tuple(wait.name for wait in waits) if listeners else ()  # The charge ends the listeners.
-            listed = Suspension(seen_count, waits, early_waits)
+            listed = Suspension(seen_count, waits)
             if saga.function.outcome_count == seen_count:
                 saga = await self._ask(step, listed)
             if saga is None:
