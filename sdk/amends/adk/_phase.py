@@ -40,6 +40,8 @@ async def run_phase(run: Run) -> AsyncGenerator[Event]:
     has_parent = run.sequence.parent_agent is not None
     questions = [] if run.failure else [question.call for question in run.open_questions()]
     if questions and not has_asked and (has_parent or ctx.node_path):
+        run.steps.saga.detach()  # The caller may stop reading here too.
+
         # A partial event is not stored. A parent agent pauses at a question itself, and a workflow at its id.
         content = types.Content(role="model", parts=[types.Part(function_call=call) for call in questions])
         ids = {call.id for call in questions}

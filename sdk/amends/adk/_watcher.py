@@ -67,6 +67,7 @@ class Watcher(BasePlugin):
         self._ended_earlier = {name for name, has_ended in run.ctx.end_of_agents.items() if has_ended}
         acts = {event.author: event for event in earlier if event.content or event.actions.end_of_agent}
         self._begun_earlier = acts.keys() - {USER, run.sequence.name}
+        self._callers_earlier = {(event.author, event.branch) for event in earlier if event.get_function_calls()}
         askers = {call.event.author for call in tool_calls(earlier) if call.is_question and not call.is_done}
         speakers = {name for name, act in acts.items() if text_of(act) and not act.get_function_calls()}
         self._answered_earlier = speakers - askers
@@ -166,7 +167,7 @@ class Watcher(BasePlugin):
         if not is_transfer:
             self._forget_last_turn(agent, callback_context.get_invocation_context())
             await run.fail(self._start_problem(agent, callback_context))
-        await run.fail(self._restart_problem(agent))
+        await run.fail(self._restart_problem(agent, callback_context.branch))
 
         BRANCH.set(callback_context.branch)
         self._note_work(callback_context)
@@ -190,7 +191,10 @@ class Watcher(BasePlugin):
             return f"{agent.name} started while a question of {questions[0].event.author} was open: {USE_ADK_PARENTS}"
         return ""
 
-    def _restart_problem(self, agent: BaseAgent) -> str:
+    def _restart_problem(self, agent: BaseAgent, branch: str | None) -> str:
+        if getattr(agent, "mode", None) == "single_turn" and (agent.name, branch) in self._callers_earlier:
+            return f'the single-turn agent {agent.name} started again after a call that it forgets: set mode="chat"'
+
         begun = self._begun_earlier & {below.name for below in descendants(agent.sub_agents)}
         if not (begun and is_custom(agent)):
             return ""

@@ -4,7 +4,7 @@ import pytest
 
 from tests.sdk.adk.world import replay_command, run_seed
 
-REGRESSIONS = (106, 133, 141)
+REGRESSIONS = (106, 133, 141, 225, 290)
 """Seeds beyond the short run that have found a defect."""
 
 

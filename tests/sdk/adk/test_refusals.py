@@ -233,3 +233,12 @@ async def test_group_that_code_outside_the_tree_restarts_for_another_item_rolls_
     await chat.start(Coded(name="buyer", code=code), True)
     assert (await chat.resume())[1].endswith("connect it with sub_agents")
     assert effects == ["a", "undo a"]
+
+
+@with_chat
+async def test_single_turn_agent_that_restarts_after_a_call_rolls_back(chat):
+    helper = agent("helper", "a", "b", mode="single_turn", asks=False)
+    hooks["b"] = chat.kill
+    await chat.start(in_workflow(chat.sequence(agent("boss", DELEGATE, sub_agents=[helper]))), True)
+    assert (await chat.resume())[1].endswith('set mode="chat"')
+    assert effects == ["a", "b", "undo b", "undo a"]

@@ -313,6 +313,7 @@ class World:
             "started while a question": is_custom,
             "only a callback's values": "filled" in kinds,
             "a node that a tool runs has paused|paused inside an AgentTool or a node": "single_turn" in kinds,
+            "a call that it forgets": "single_turn" in kinds and is_interrupted,
             INTERRUPTION_REASONS: is_interrupted,
         }
         self.excuses |= {pattern for pattern, has_cause in causes.items() if has_cause and re.search(pattern, reason)}
