@@ -11,7 +11,7 @@ from datetime import timedelta
 import amends
 
 RELEASE = os.environ.get("RELEASE", "")
-till = amends.Service("embedded.Till", barrier=False)
+till = amends.Service("embedded.Till", guarantee=amends.Guarantee.KEY)
 
 
 @dataclass

@@ -9,6 +9,7 @@ from decimal import Decimal
 
 import amends
 from amends import ParticipantServer, Saga, SagaClient, Service
+from tests.system.compatibility.declarations import WITHOUT_BARRIER
 
 
 @dataclass
@@ -30,9 +31,9 @@ class Order:
 
 
 IS_0_1_0 = not hasattr(amends, "__version__")
-"""That release has no `barrier=`, and its client takes a method and a request instead of a call."""
+"""That release's client takes a method and a request instead of a call."""
 
-service = Service("versions.Orders") if IS_0_1_0 else Service("versions.Orders", barrier=False)
+service = Service("versions.Orders", **WITHOUT_BARRIER)
 
 
 @service.step
