@@ -32,7 +32,7 @@ def test_action_is_compensated_and_the_compensation_is_parked(event):
     (letter,) = saga.dead_letters
     assert "Do_reserve may have run" in saga.failure.message
     assert "declare guarantee=Guarantee.KEY" in saga.failure.message
-    assert "a retry may apply the effect twice" in letter.last_error
+    assert "a forced retry may apply the effect twice" in letter.last_error
 
 
 def test_retriable_step_is_looked_up():
@@ -53,7 +53,7 @@ def test_retriable_step_is_looked_up():
     )
 
 
-def test_operators_retry_allows_one_more_attempt_that_may_run():
+def test_only_a_forced_retry_allows_one_more_attempt_that_may_run():
     play(
         saga_of(retriable("ship", guarantee=NONE)),
         """
@@ -64,6 +64,8 @@ def test_operators_retry_allows_one_more_attempt_that_may_run():
           ship action PARKED
           dead letter: ship action OUTCOME_UNKNOWN
         retry ship action
+          refused: KEY_EXPIRED
+        retry ship action forced
           ship action PENDING
           dead letter closed: ship action OUTCOME_UNKNOWN
         adopt

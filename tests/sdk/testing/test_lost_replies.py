@@ -164,7 +164,7 @@ def test_undeclared_compensation_and_its_dead_letter():
     stored = rehearse_function(body, stock, lost="compensation")
 
     assert stock.calls == ["reserve", "release"]
-    assert "a retry may apply the effect twice" in explanation(stored)
+    assert "a forced retry may apply the effect twice" in explanation(stored)
 
 
 def test_undeclared_on_compensated_step_is_parked():

@@ -24,5 +24,5 @@ def with_missing_guarantee(error: str, method: str) -> str:
 
 def with_risk_of_retry(error: str) -> str:
     """Add to a dead letter's message what the operator risks with a retry."""
-    note = "a retry may apply the effect twice, so check in the service whether the call ran, and resolve it if it did"
+    note = "a forced retry may apply the effect twice, so check in the service whether it ran, and resolve it if so"
     return clean_text(f"{error} ({note})")

@@ -29,7 +29,7 @@ from amends_coordinator.core.model.events import (
 )
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.plan import SignalPlan, SleepPlan
-from amends_coordinator.core.model.states import ACTION, Resolution, SagaState
+from amends_coordinator.core.model.states import ACTION, Guarantee, Resolution, SagaState
 from tests.verification.model.explore import locking, queueing
 from tests.verification.model.explore.canonical import NODE, is_sent
 from tests.verification.model.explore.shapes import FAR_US, GRACE_US, IGNORED, TICK_US
@@ -116,7 +116,7 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
             if letter.closed_time is not None:
                 continue
             yield RetryDeadLetter(at=NOW, letter=letter.id)
-            if scenario.window:
+            if scenario.window or scenario.guarantee is Guarantee.NONE:
                 yield RetryDeadLetter(at=NOW, letter=letter.id, forced=True)
             if not scenario.resolves:
                 continue
