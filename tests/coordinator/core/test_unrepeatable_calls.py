@@ -72,7 +72,7 @@ def test_only_a_forced_retry_allows_one_more_attempt_that_may_run():
           unproven: APPLIED_ONCE of ship
           call ship action #2
         ship not sent
-          ship action waits until 6s
+          ship action waits until 7s
         wake
           call ship action #3
         ship UNKNOWN

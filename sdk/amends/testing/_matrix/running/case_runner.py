@@ -312,9 +312,10 @@ class CaseRunner:
         if letter.reason not in UNANSWERED_REASONS:
             return False
 
-        direction = saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()
         is_delayed = bool(self._delayed)
-        return self.script.retry_may_double(letter.saga_id, letter.step, direction, has_delayed_requests=is_delayed)
+        return self.script.retry_may_double(
+            letter.saga_id, letter.step, _direction(letter), has_delayed_requests=is_delayed
+        )
 
     def _leave_to_operator(self, saga: saga_pb2.Saga, letter: saga_pb2.DeadLetter) -> None:
         """End a case at a call that is rightly parked. Only a person can find out whether it has run."""
@@ -373,9 +374,11 @@ class CaseRunner:
                     )
                 )
             else:
+                # `_retry_may_double` has ruled out that a call with `Guarantee.NONE` took effect.
+                is_forced = not self.script.relies_on_key(letter.saga_id, letter.step, _direction(letter))
                 await operator.RetryDeadLetter(
                     operator_service_pb2.RetryDeadLetterRequest(
-                        dead_letter_id=letter.dead_letter_id, reason="the fault is lifted"
+                        dead_letter_id=letter.dead_letter_id, reason="the fault is lifted", forced=is_forced
                     )
                 )
         except grpc.aio.AioRpcError as refusal:
@@ -720,3 +723,7 @@ def _action_states(saga: saga_pb2.Saga) -> dict[str, str]:
         for intent in saga.intents
         if intent.direction == saga_pb2.DIRECTION_ACTION
     }
+
+
+def _direction(letter: saga_pb2.DeadLetter) -> str:
+    return saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()

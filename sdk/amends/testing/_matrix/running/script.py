@@ -195,6 +195,11 @@ class Script(RunFactory):
         saga_calls = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
         return sorted(saga_calls, key=lambda call: call.order)
 
+    def relies_on_key(self, saga_id: str, step: str, direction: str) -> bool:
+        """Whether a call has been sent, and its participant has promised to deduplicate a repeat."""
+        calls = self.calls_of(saga_id)
+        return any(call.is_repeatable for call in calls if (call.step, call.direction) == (step, direction))
+
     def retry_may_double(self, saga_id: str, step: str, direction: str, *, has_delayed_requests: bool) -> bool:
         """Whether a fault has hidden the outcome of a call with `Guarantee.NONE`, which may have taken effect."""
         calls = [call for call in self.calls_of(saga_id) if (call.step, call.direction) == (step, direction)]
