@@ -264,8 +264,10 @@ def test_call_that_did_nothing_is_retried_and_so_is_the_run_of_its_function():
 def test_python_step_with_an_effect_needs_a_guarantee(of_service, of_step):
     async def pay(cents: int) -> None: ...
 
-    with pytest.raises(DefinitionError, match=r"step pay needs guarantee=.*Guarantee\.KEY.*Guarantee\.NONE"):
+    with pytest.raises(DefinitionError, match=r"step pay needs guarantee=.*Guarantee\.KEY.*Guarantee\.NONE") as raised:
         new_service(**of_service).step(pay, **of_step)
+
+    assert ("barrier=False on the service promises" in str(raised.value)) is (not of_service)
 
 
 def test_transaction_takes_no_guarantee():
