@@ -15,6 +15,7 @@ from amends.v1.operator_service_pb2 import RunSagaNowRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from stockroom.v1.stock_pb2 import ReleaseResponse, ReserveRequest, ReserveResponse
 from stockroom.v1.stock_pb2_grpc import StockServiceServicer
+from tests.support.waiting import pause
 
 SETTINGS = {"lease_ttl_s": 3, "heartbeat_interval_s": 0.2, "sweep_interval_s": 0.1}
 HOUR = timedelta(hours=1)
@@ -47,8 +48,8 @@ def _awaits_retry(saga):
 
 
 async def _until(client, is_reached):
-    while not is_reached(saga := await client.get("order")):  # noqa: ASYNC110 - another process may own the saga
-        await asyncio.sleep(0.05)
+    while not is_reached(saga := await client.get("order")):
+        await pause(0.05)
     return saga
 
 
