@@ -9,10 +9,11 @@ from grpc import StatusCode
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from amends._connection.handshake import UPGRADE_NODES
 from amends._console.visit import Visit
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_timeout
-from amends.errors import CoordinatorError, CoordinatorUnavailableError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, NotACoordinatorError
 from amends.v1.operator_service_pb2 import RetryDeadLetterRequest
 
 ACTOR = "console"
@@ -33,6 +34,8 @@ def describe_error(error: HTTPException | CoordinatorError | CommandError) -> tu
         return error.status_code, error.detail
     if isinstance(error, CommandError):
         return 400, re.sub(r"^(Invalid )?--", r"\1", str(error))  # form fields are named after the CLI's options
+    if isinstance(error, NotACoordinatorError):
+        return 502, f"{error.message}. {UPGRADE_NODES}"
     status = 503 if isinstance(error, CoordinatorUnavailableError) else _STATUSES.get(error.status_code, 502)
     return status, f"{error.message} ({error.reason})"
 

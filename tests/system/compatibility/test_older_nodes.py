@@ -1,4 +1,4 @@
-"""Today's client, worker and CLI refuse a real node of an earlier release, and say what to upgrade."""
+"""Today's client, worker, CLI and console refuse a real node of an earlier release, and say what to upgrade."""
 
 import asyncio
 import os
@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import grpc
+import httpx
 import pytest
 
 from amends import NotACoordinatorError, ParticipantServer, SagaClient
@@ -45,6 +46,13 @@ def command(*arguments, cwd=None):
     )
 
 
+def console_overview(address):
+    serve = [sys.executable, "-m", "amends.cli", "console", "--port", "0", "--coordinator", address]
+    with spawn(serve, stdout=subprocess.PIPE, text=True) as console:
+        url = console.stdout.readline().split()[-1]
+        return httpx.get(url, trust_env=False, timeout=30).text
+
+
 @pytest.mark.parametrize("release", ["release_0_5_0", "release_0_11_0"])
 async def test_older_node_is_refused(release, request, tmp_path, caplog):
     node = coordinator(tmp_path, PYTHONPATH=python_path(request.getfixturevalue(release)))
@@ -58,6 +66,8 @@ async def test_older_node_is_refused(release, request, tmp_path, caplog):
         result = await asyncio.to_thread(command, *rerun)
         assert result.returncode == 1
         assert "upgrade every node" in " ".join(result.stderr.split())
+
+        assert "upgrade every node" in await asyncio.to_thread(console_overview, node.address)
 
         worker = ParticipantServer("inventory", coordinator=node.address)
         worker.add(Inventory())
