@@ -25,6 +25,8 @@ _OTHER_KEYS = {
     "secp521r1": "P-521",
     "1.2.840.113549.1.1.10": "RSA-PSS",
 }
+_PRIME_FIELD = bytes.fromhex("06072a8648ce3d0101")
+"""The encoded object identifier 1.2.840.10045.1.1, which a certificate has if it lists its curve's parameters."""
 
 _JOINED_LINES = re.compile(rb"[^\n]-----(BEGIN|END) |-----(BEGIN|END) [^-\n]*-----[ \t]*\S")
 _EXPECTED_PAIR = "the files must be a PEM certificate chain and its key, without a password"
@@ -111,6 +113,9 @@ def read_certificates(content: bytes) -> tuple[Certificate, ...]:
 def _key_problem(leaf: Certificate, key: bytes) -> str:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    if _PRIME_FIELD in leaf.tbs_certificate_bytes:  # `cryptography` would report the curve with those parameters.
+        return "gRPC cannot use explicit curve parameters; create the key with -pkeyopt ec_param_enc:named_curve"
 
     public_key = leaf.public_key()
     key_type = leaf.public_key_algorithm_oid.dotted_string
