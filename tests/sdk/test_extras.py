@@ -1,5 +1,6 @@
 """Every missing extra is reported with the name to install."""
 
+import importlib
 import sys
 import tomllib
 from pathlib import Path
@@ -23,3 +24,11 @@ def test_installed_extra_is_accepted_and_a_missing_one_is_named(extra, monkeypat
 
     assert str(raised.value) == f"No module named {module!r}. Add the extra to your install command: amends[{extra}]"
     assert raised.value.name == module
+
+
+def test_fault_matrix_command_names_the_coordinator_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "structlog", None)
+    monkeypatch.delitem(sys.modules, "amends.testing.__main__", raising=False)
+
+    with pytest.raises(ModuleNotFoundError, match=r"amends\[coordinator\]"):
+        importlib.import_module("amends.testing.__main__")

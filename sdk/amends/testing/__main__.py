@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import sys
 
+# ruff: noqa: E402 - the extra is checked before its libraries are imported
+from amends._shared.extras import require_extra
+
+require_extra("coordinator")
+
 from amends.testing.runner import main, prepare_process
 
 if __name__ == "__main__":

@@ -113,12 +113,21 @@ def test_migrate_with_invalid_url(runner: CliRunner, url: str) -> None:
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("command", "module"),
-    [("serve", "sqlalchemy"), ("serve", "structlog"), ("serve", "pydantic_settings"), ("migrate", "sqlalchemy")],
+    [
+        ("serve", "sqlalchemy"),
+        ("serve", "structlog"),
+        ("serve", "pydantic_settings"),
+        ("migrate", "sqlalchemy"),
+        ("definition apply app.py", "msgspec"),
+    ],
 )
 @pytest.mark.slow
 def test_without_the_coordinator_extra(command: str, module: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", WITHOUT.format(module=module), command], check=False, capture_output=True, text=True
+        [sys.executable, "-c", WITHOUT.format(module=module), *command.split()],
+        check=False,
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 1
     assert done.stdout == ""

@@ -17,6 +17,7 @@ from amends._operator.payloads import dump_json
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.definitions import UNBUILT_CHILD_INPUT
 from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
+from amends._shared.extras import require_extra
 from amends._shared.formats import LONGEST_NAME, cut, instant
 from amends.cli.commands.check import Targets, checked_definition, checked_together
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, definition_json, described_types
@@ -45,6 +46,7 @@ def apply(
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Register definitions and make them the default versions. If one is invalid, none is registered."""
+    require_extra("coordinator")
     results = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
     invalid = [checked for checked in results if checked.faults]
     if invalid:
@@ -166,6 +168,7 @@ def get(
         typer.echo(dump_json(definition_json(definition)))
         return
 
+    require_extra("coordinator")
     # Imported here, so that other commands start without loading the coordinator.
     from amends_coordinator.definitions.explain import explain
 
