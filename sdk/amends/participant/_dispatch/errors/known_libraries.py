@@ -40,7 +40,7 @@ class _Rule:
     is_unreadable: bool = False
     """The body could not be parsed. If its status is a success, the work is done."""
     is_5xx_a_mistake: bool = False
-    """A rejection after a server error fails a rehearsal. Other libraries get a notice, which fails no older test."""
+    """A rejection after a server error fails a rehearsal. Other libraries get a notice."""
 
 
 _LOST = _Rule(lost=_ALWAYS)
