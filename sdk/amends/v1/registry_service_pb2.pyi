@@ -223,7 +223,10 @@ class ParticipantInstance(_message.Message):
     CAPACITY_FIELD_NUMBER: _builtins.int
     LEASE_END_TIME_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
-    """Chosen by the process, new at every start: `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`."""
+    """Chosen by the process, new at every start: `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`.
+    End it with `.checked` if the process has no barrier, or one that obeys both `amends-if-unrecorded` and
+    `amends-lacks-response`. Otherwise even an ordinary rollback can be `unproven`.
+    """
     address: _builtins.str
     """The gRPC target at which the coordinator reaches the instance: "10.0.0.7:7101"."""
     capacity: _builtins.int
