@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from amends._definition.decorators.python_steps import is_user_step
 from amends._shared.catalogue.emitting import is_accepted
 from amends._shared.catalogue.entries.steps import UNDECLARED_BARRIER, UNDECLARED_DATABASE_WRITES
-from amends.cli.commands.targets import module_level_services
 from amends.participant._dispatch.call import SendDeclarations
 
 if TYPE_CHECKING:
@@ -22,16 +21,16 @@ if TYPE_CHECKING:
     from amends.participant._dispatch.services import ServedService
 
 
-def missing_declarations(modules: Sequence[ModuleType], services: Sequence[ServedService] | None) -> list[str]:
+def missing_declarations(modules: Sequence[ModuleType], services: Sequence[ServedService]) -> list[str]:
     """Return a line for each missing declaration.
 
     Args:
         modules: The targets, and the modules that importing them has loaded.
-        services: Their services, if the command has collected them.
+        services: Their services.
     """
     if not any(map(_has_send, modules)):
         return []
-    warnings = {warning for service in services or module_level_services(modules) for warning in _warnings(service)}
+    warnings = {warning for service in services for warning in _warnings(service)}
     return [f"Notice: {warning}" for warning in sorted(warnings) if not is_accepted(warning)]
 
 

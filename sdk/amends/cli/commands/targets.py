@@ -95,12 +95,15 @@ def candidates(
 def module_level_services(modules: Sequence[ModuleType]) -> list[ServedService]:
     """Return the services of each `Service` and servicer class at module level, except those of gRPC and amends."""
     services: list[ServedService] = []
-    for module in modules:
-        for value in list(getattr(module, "__dict__", {}).values()):
+    values = [value for module in modules for value in list(getattr(module, "__dict__", {}).values())]
+    try:
+        for value in values:
             if type(value) is Service and value.steps:
                 services += function_services([value])
             elif issubclass(type(value), type):
                 services += services_of_class(cast("type", value))
+    except DefinitionError as error:
+        raise CommandError(str(error)) from error
     return [service for service in services if not service.name.startswith(("grpc.", "amends."))]
 
 
