@@ -1,6 +1,5 @@
 """Programs whose first call has its effect and then loses its reply. `call_under` runs them with either release."""
 
-import asyncio
 import os
 from datetime import timedelta
 from pathlib import Path
