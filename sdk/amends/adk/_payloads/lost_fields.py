@@ -1,8 +1,8 @@
 """Refuses a request that has lost a sensitive field on its way through the session state or a model.
 
-Neither holds those fields, and a copy does not say where it came from. So a dict counts as a copy of a response or a
-plan if it has one of its visible fields and lacks a sensitive one. The request must then not leave that field unset.
-Nor may it hold the mask that a serializer has put in the field.
+Neither holds those fields, and a copy does not say where it came from. So a dict counts as a copy of a response if
+it has one of its visible fields and lacks a sensitive one. The request must then not leave that field unset. Nor may it
+hold the mask that a serializer has put in the field.
 
 A tool's arguments are not compared with that tool's own earlier responses.
 """
@@ -37,8 +37,7 @@ class Hidden:
     name: str
     visible: frozenset[str]
     """The fields beside it that the state does hold."""
-    value: object = None
-    """None if it is unknown."""
+    value: object
     mask: object = None
     """What the field's serializer has put in its place, if anything."""
 
@@ -84,8 +83,8 @@ def check_request(kind: type[object], request: Message, inputs: Iterable[object]
         masks = (field.mask for field in lost if field.name == name)
         if any(is_unset if mask is None else value == mask for mask in masks):
             raise LostFieldError(
-                f"{kind.__name__} would lose the sensitive field {name!r}, which a copy of a response or a plan does "
-                "not hold: read it from the original output_key with a stage, pivot= or then=, or set it in the copy"
+                f"{kind.__name__} would lose the sensitive field {name!r}, which a copy of a response does not hold: "
+                "read it from the original output_key with a stage, pivot= or then=, or set it in the copy"
             )
 
 
