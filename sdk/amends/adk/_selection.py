@@ -2,9 +2,22 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from amends.adk._events import SagaRecord, agent_of, invocation_events, is_parallel, model_call, saga_records, since
+from amends.adk._events import (
+    USER,
+    SagaRecord,
+    ToolCall,
+    agent_of,
+    invocation_events,
+    is_parallel,
+    model_call,
+    saga_records,
+    since,
+    text_of,
+    tool_calls,
+)
 from amends.adk._refusals import USE_ADK_PARENTS
 from amends.adk._steps import digest, slug
 from amends.adk._tree import ancestors, custom_ancestor, has_router, repeaters
@@ -96,6 +109,8 @@ async def derive_saga_id(ctx: InvocationContext, client: SagaClient) -> str:
     sequence = agent_of(ctx)
     prefix = slug(sequence.name)
     if (caller := calling_tool(ctx)) and (call := model_call(caller)):
+        _check_not_asked_again(caller.get_invocation_context(), call)
+
         # ADK gives each run of an `AgentTool` a new session, so its saga takes its id from the caller's.
         session = caller.session
         place = (session.app_name, session.user_id, session.id, caller.invocation_id, sequence.name)
@@ -105,6 +120,30 @@ async def derive_saga_id(ctx: InvocationContext, client: SagaClient) -> str:
     path = _workflow_path(sequence, ctx)
     position = [path, ctx.branch or ""] if path or ctx.branch else []
     return f"{prefix}-{digest(*place, len(own_records(sequence, ctx)), *position)}"
+
+
+def _check_not_asked_again(outer: InvocationContext, call: ToolCall) -> None:
+    """Raise if a model that had ordered and answered now orders again only because of a resume.
+
+    If a crash comes between a model's last text and the end of its agent, ADK asks that model again.
+    """
+    outer.agent_states[f"amends:called:{call.event.id}"] = {}
+    place = (call.event.author, call.event.branch)
+    turn: list[Event] = []
+    for event in takewhile(lambda event: event.id != call.event.id, invocation_events(outer)):
+        is_own = (event.author, event.branch) == place
+        if (is_own and event.actions.end_of_agent) or (event.author == USER and event.content):
+            turn = []
+        elif is_own and event.content:
+            turn.append(event)
+
+    orders = [earlier.event.id for earlier in tool_calls(turn) if earlier.call.name == call.call.name]
+    is_restarted = outer.is_resumable and orders and f"amends:called:{orders[-1]}" not in outer.agent_states
+    if is_restarted and text_of(turn[-1]) and not turn[-1].get_function_calls():
+        raise AmendsError(
+            f"ADK asked {call.event.author} again after its answer, so this call of {call.call.name} may repeat an "
+            "order: for another order, send a new message"
+        )
 
 
 async def _last_of_call(client: SagaClient, prefix: str, call: str) -> str:

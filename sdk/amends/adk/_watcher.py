@@ -25,6 +25,7 @@ from amends.adk._tree import (
     is_custom,
     is_in_sequence,
 )
+from amends.adk._undocumented import calling_tool
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
@@ -112,10 +113,10 @@ class Watcher(BasePlugin):
     def _pause_problem(self, author: str, *, can_pause: bool) -> str:
         sequence = self._run.sequence
         root = sequence.root_agent
-        if not can_pause:
+        if not can_pause or calling_tool(self._run.ctx):
             return f"{author} paused inside an AgentTool or a node, which cannot be resumed: ask before that call"
         if not self._run.ctx.is_resumable:
-            return f"{author} paused, but the app is not resumable"
+            return f"{author} paused, but the app is not resumable: set ResumabilityConfig(is_resumable=True)"
         if parent := custom_ancestor(sequence):
             return f"{author} paused, but the custom agent {parent.name} cannot be resumed: {USE_ADK_PARENTS}"
         if self._run.ctx.node_path and not isinstance(root, LlmAgent) and not root.rerun_on_resume:

@@ -8,12 +8,12 @@ from google.adk.events import Event
 from google.adk.models.llm_response import LlmResponse
 from google.adk.tools import AgentTool
 
-from amends import SagaCompensated
+from amends import AmendsError, SagaCompensated
 from amends.adk import saga_stage
 from amends.adk._steps import digest
 from tests.sdk.adk.chat import Job, agent, effects, hooks, with_chat, work
 from tests.sdk.adk.outcomes import COMMITTED
-from tests.sdk.adk.stages import Letter, Plan, planner, post, stage
+from tests.sdk.adk.stages import Letter, Plan, asking, planner, post, stage
 
 pytestmark = pytest.mark.slow
 
@@ -102,6 +102,33 @@ async def test_replay_does_not_apologize_twice(chat, reraise):
 async def test_each_intended_order_is_a_saga(chat, root):
     assert await chat.start(root(chat.sequence(stage("a"))), True) == COMMITTED
     assert effects == ["a", "a"]
+
+
+@with_chat
+async def test_model_that_is_asked_again_after_its_answer_cannot_repeat_the_order(chat):
+    root = calling(chat.sequence(stage("a")))
+    await chat.start(SequentialAgent(name="app", sub_agents=[root]), True, kill=is_answer)
+
+    root.model.calls = [ORDER]
+    with pytest.raises(AmendsError, match="again after its answer"):
+        await chat.resume()
+    assert effects == ["a"]
+
+    root.model.calls = [ORDER]
+    assert await chat.send("one more") == COMMITTED
+    assert effects == ["a", "a"]
+
+
+def is_answer(event):
+    return event.content and event.content.parts[0].text is not None
+
+
+@with_chat
+async def test_question_rolls_back_and_blames_the_tool_rather_than_the_app(chat):
+    status, reason = await chat.start(calling(chat.sequence(stage("a"), asking("b"))), True)
+    assert status == "compensated"
+    assert "paused inside an AgentTool" in reason
+    assert effects == ["a", "undo a"]
 
 
 def planning_once():

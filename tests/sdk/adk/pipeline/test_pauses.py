@@ -157,7 +157,8 @@ async def test_saga_that_expired_during_the_pause_runs_nothing(chat):
 @with_chat
 async def test_late_answer_in_an_app_that_cannot_resume_runs_nothing(chat):
     outcome = await chat.start(chat.sequence(agent("asking", "a", ("sign", {}))))
-    assert outcome == await chat.answer(0) == ("compensated", "asking paused, but the app is not resumable")
+    reason = "asking paused, but the app is not resumable: set ResumabilityConfig(is_resumable=True)"
+    assert outcome == await chat.answer(0) == ("compensated", reason)
     assert effects == ["a", "undo a"]
 
 
