@@ -208,7 +208,7 @@ class _Report:
             # ADK silences every agent on a branch where a pause has left calls without a response.
             branch = ".".join(filter(None, [ctx.branch, self._sequence.name]))
             ctx = ctx.model_copy(update={"branch": branch})
-        return Run(ctx, agents, run.client, run.steps, run.start, first=decision)
+        return Run(ctx, agents, run.client, run.steps, run.start, first=decision, lost_changes=run.lost_changes)
 
 
 def _describe(run: Run, failure: Exception | str) -> str:

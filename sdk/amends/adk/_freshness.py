@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from google.adk.events import get_active_events
 
 from amends.adk._events import USER, changes_of, is_parallel, since, text_of
+from amends.adk._in_place import value_digest
 from amends.adk._steps import slug
 from amends.adk._tree import descendants, repeaters, tools_of
 from amends.adk._undocumented import calling_tool
@@ -51,6 +52,10 @@ class KeyHistory:
     def staleness(self, *, must_be_new: bool) -> str:
         """Return why the value must not be read, or "" if it may. `must_be_new` refuses other invocations' values."""
         key = self._key
+        lost = (self._run.lost_changes or {}).get(key)
+        if lost and lost == value_digest(self._ctx.session.state.get(key)):
+            return f"the resume has lost the value of the state key {key!r}: store it in a state_delta, without temp:"
+
         is_in_loop = any(repeaters(writer) & repeaters(self._reader) for writer in self._writers)
         if key.startswith("temp:"):  # No stored event shows who wrote it.
             return f"the state key {key!r} may be left from the loop's last turn: remove temp:" if is_in_loop else ""

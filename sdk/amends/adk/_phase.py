@@ -11,6 +11,7 @@ from google.adk.plugins.plugin_manager import PluginManager
 from google.genai import types
 
 from amends.adk._events import FINISHED, TRANSFER, agent_of, metadata, new_event
+from amends.adk._in_place import InPlaceChanges
 from amends.adk._resume import restore, resume_problem
 from amends.adk._run import CURRENT, WATCHER, Run
 from amends.adk._watcher import SKIP, Watcher
@@ -51,7 +52,8 @@ async def run_phase(run: Run) -> AsyncGenerator[Event]:
 async def _watched_events(run: Run) -> AsyncGenerator[Event]:
     """Yield the agents' events until the first failure. No agent starts while an earlier run's question is open."""
     restore(run)
-    await run.fail(resume_problem(run))
+    in_place = InPlaceChanges(run)
+    await run.fail(resume_problem(run) or await in_place.check_parents())
     if run.failure or run.open_questions():
         return
 
@@ -69,6 +71,7 @@ async def _watched_events(run: Run) -> AsyncGenerator[Event]:
 
             await watcher.observe(event, can_pause=True)
             if event.content is not SKIP:
+                in_place.record_in(event)
                 yield event
                 await run.fail(run.abort_reason(run.ctx.session.state))
 
