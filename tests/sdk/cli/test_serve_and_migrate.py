@@ -118,6 +118,7 @@ def test_migrate_with_invalid_url(runner: CliRunner, url: str) -> None:
         ("serve", "structlog"),
         ("serve", "pydantic_settings"),
         ("migrate", "sqlalchemy"),
+        ("check app.py", "msgspec"),
         ("definition apply app.py", "msgspec"),
     ],
 )
