@@ -6,6 +6,7 @@ event records a digest of each such value, and a resumed run compares it with th
 
 from __future__ import annotations
 
+import json
 import re
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,13 @@ def value_digest(value: object) -> str:
 
 def _digests(state: Mapping[str, object]) -> dict[str, str]:
     return {key: value_digest(value) for key, value in state.items()}
+
+
+def _is_json(value: object) -> bool:
+    try:
+        return bool(json.loads(json.dumps(value)) == value)
+    except (TypeError, ValueError):
+        return False
 
 
 class InPlaceChanges:
@@ -62,11 +70,15 @@ class InPlaceChanges:
         session = await ctx.session_service.get_session(
             app_name=ctx.app_name, user_id=ctx.user_id, session_id=ctx.session.id
         )
-        stored = _digests(session.state if session else {})
+        stored = session.state if session else {}
         written = {key for event in invocation_events(ctx) for key in changes_of(event)}
         is_resumed = len(self._run.events()) > 1
         for key, found in list(self._explained.items()):
-            if key in written or found in (stored.get(key), self._recorded.get(key)):
+            value = self._session.state.get(key)
+            if found in (value_digest(stored.get(key)), self._recorded.get(key)):
+                continue
+            # A resume has restored an event's value. A database may store one in another form, as a list for a tuple.
+            if key in written and (is_resumed or not _is_json(value) or value == stored.get(key)):
                 continue
             if is_resumed and ":" not in key:  # A scoped key can change for other reasons, so only a stage checks it.
                 return (

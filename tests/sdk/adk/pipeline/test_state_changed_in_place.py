@@ -103,3 +103,15 @@ async def test_stage_after_the_outcome_reads_the_last_temporary_value(chat):
         await chat.start(chat.sequence(Coded(name="picker", code=code), after_commit=[ship("temp:item")])) == COMMITTED
     )
     assert effects == ["cup"]
+
+
+@with_chat
+async def test_lost_correction_of_an_event_before_the_sequence_rolls_back(chat):
+    async def code(state):
+        yield {"item": "piano"}
+        state["item"] = "tea"
+
+    await chat.start(grouped(Coded(name="picker", code=code), chat.sequence(asking("a"), ship())), True)
+
+    assert (await chat.answer(0))[0] == "compensated"
+    assert effects == ["a", "undo a"]
