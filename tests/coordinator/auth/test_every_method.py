@@ -16,7 +16,7 @@ from tests.support.security import INPUT, SERVICE, Issuer, store
 
 pytestmark = pytest.mark.security
 
-FOR_ANY_ROLE = ("GetCaller", "ServerReflectionInfo")
+FOR_ANY_ROLE = ("GetRelease", "GetCaller", "ServerReflectionInfo")
 READS = ("Get", "List", "Wait", "Watch", "Count")
 
 
