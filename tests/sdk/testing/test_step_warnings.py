@@ -214,7 +214,7 @@ def test_coordinator_logs_a_warning_once(tmp_path, caplog):
 @pytest.mark.usefixtures("accept_warnings")
 def test_coordinator_accepts_the_warnings_in_its_settings(tmp_path, caplog):
     service, function = function_of(lambda saga: saga.pivot(CreateCharge()))
-    settings = {"accept_warnings": "long-lock, pivot-without-lookup:function"}
+    settings = {"accept_warnings": "undeclared-guarantee, pivot-without-lookup:function"}
 
     with embedded_sync(f"sqlite:///{tmp_path}/sagas.db", services=[service, Charges()], settings=settings) as client:
         client.run(function())
