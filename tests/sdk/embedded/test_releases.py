@@ -153,7 +153,7 @@ def test_check_does_not_let_the_target_serve(url, tmp_path, start):
         "import asyncio, amends\n"
         "from concurrent import futures\n"
         f"from {till.__name__} import Payment\n"
-        f"URL, ADDRESS, till = {url!r}, {client.target!r}, amends.Service('embedded.RenamedTill')\n"
+        f"URL, ADDRESS, till = {url!r}, {client.target!r}, amends.Service('embedded.RenamedTill', barrier=False)\n"
         "@till.step\n"
         "def charge(payment: Payment) -> None: ...\n"
         f"{start}\n"
