@@ -436,11 +436,14 @@ class Oracle:
             yield "abort-ignored", f"the saga is COMMITTED, but step {step.name} asked for a rollback"
 
     def _has_its_cause(self, undo):
-        """If a restore loses a rollback, the saga fails again at the first action that the lost rollback has undone."""
+        """If a restore loses a rollback, the saga fails again at the first action that the lost rollback has undone.
+
+        A barrier refuses that action. If it may not be repeated, the operator finds that its effect is gone.
+        """
         pause = self._evidence.pause
         is_lost = pause is not None and undo.time_s < pause.released_s
         reason = self._summary.failure_reason
-        return undo.detail in ("", BY_HAND, reason) or (is_lost and reason == "HANGING_ACTION")
+        return undo.detail in ("", BY_HAND, reason) or (is_lost and reason in ("HANGING_ACTION", "RESOLVED_DID_NOT_HAPPEN"))
 
     def _check_requests(self):
         """S2: every call reached the right participant with the right values."""
