@@ -129,7 +129,8 @@ def _changed_layout(run: Run) -> str:
 
 def _unknown_author(run: Run, events: list[Event]) -> str:
     sequence = run.sequence
-    workers = {event.author for event in events if STEP in metadata(event) or event.get_function_calls()}
+    routers = {agent.name for agent in ancestors(sequence)}
+    workers = {event.author for event in events if STEP in metadata(event) or _is_work(event, routers)}
     workers.update(_finished_agents(run))
     if unknown := workers - {agent.name for agent in descendants(run.agents)}:
         return f"{min(unknown)} has begun, but is not among the sequence's agents: put it in sub_agents under that name"
@@ -140,6 +141,11 @@ def _unknown_author(run: Run, events: list[Event]) -> str:
             if changes_of(event) and event.author != USER and not run.find_agent(event.author):
                 return f"{event.author} changed the state, but is not in the agent tree: connect it with sub_agents"
     return ""
+
+
+def _is_work(event: Event, routers: set[str]) -> bool:
+    """Return whether an event calls a tool. After a resume, a model above the sequence may transfer to it again."""
+    return any(event.author not in routers or call.name != "transfer_to_agent" for call in event.get_function_calls())
 
 
 def _interrupted_escalation(run: Run, events: list[Event]) -> str:

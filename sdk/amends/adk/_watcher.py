@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.adk.agents import BaseAgent, LlmAgent
 from google.adk.events import Event, EventActions
+from google.adk.models.llm_response import LlmResponse
 from google.adk.plugins.base_plugin import BasePlugin
 from google.adk.tools.agent_tool import AgentTool
 from google.genai import types
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from google.adk.agents.context import Context
     from google.adk.agents.invocation_context import InvocationContext
     from google.adk.models.llm_request import LlmRequest
-    from google.adk.models.llm_response import LlmResponse
     from google.adk.tools.base_tool import BaseTool
 
 SKIP = types.Content(role="model", parts=[types.Part(text="", thought=True)])
@@ -64,7 +64,8 @@ class Watcher(BasePlugin):
         """The author, invocation and branch of each partial response that no complete one has followed."""
 
         earlier = run.events()
-        self._seen = {event.id for event in earlier}
+        self._earlier = {event.id for event in earlier}
+        self._seen = set(self._earlier)
         self._ended_earlier = {name for name, has_ended in run.ctx.end_of_agents.items() if has_ended}
         acts = {event.author: event for event in earlier if event.content or event.actions.end_of_agent}
         self._begun_earlier = acts.keys() - {USER, run.sequence.name}
@@ -229,8 +230,20 @@ class Watcher(BasePlugin):
     async def on_agent_error_callback(self, *, agent: BaseAgent, callback_context: Context, error: Exception) -> None:
         await self._run.fail(error)
 
-    async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
+    async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> LlmResponse | None:
         self._note_work(callback_context)
+        await self._run.fail(self._lost_result(callback_context))
+        return LlmResponse(content=SKIP) if self._run.failure else None
+
+    def _lost_result(self, context: Context) -> str:
+        """ADK hides a call without a result from the model, which could then make it again."""
+        place = (context.agent_name, context.branch)
+        calls = [call for call in tool_calls(self._run.events()) if (call.event.author, call.event.branch) == place]
+        asking = [call.target for call in calls]
+        for call in calls:
+            if call.event.id in self._earlier and not (call.is_done or call.is_question or call in asking):
+                return f"{context.agent_name} was interrupted, and ADK has lost the result of {call.call.name}"
+        return ""
 
     async def after_model_callback(self, *, callback_context: Context, llm_response: LlmResponse) -> None:
         if turn := self._turn_of(callback_context):
@@ -239,6 +252,8 @@ class Watcher(BasePlugin):
     async def on_event_callback(self, *, invocation_context: InvocationContext, event: Event) -> None:
         """Only the runner of an `AgentTool` calls this."""
         self._run.delegated.append(event)
+        if event.error_code:  # The pause of a node cancels the calls beside it, and is the better reason.
+            await self.observe_stored()
         await self.observe(event, can_pause=False)
 
     async def before_tool_callback(

@@ -4,7 +4,7 @@ import pytest
 
 from tests.sdk.adk.world import replay_command, run_seed
 
-REGRESSIONS = (106, 133, 141, 225, 290)
+REGRESSIONS = (106, 133, 141, 225, 290, 530, 554, 957)
 """Seeds beyond the short run that have found a defect."""
 
 
