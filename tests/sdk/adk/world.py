@@ -35,8 +35,10 @@ from tests.sdk.adk.trees import CUSTOM, Generator, calls_of, intended_effects, o
 
 MAX_RUNS = 150
 RESTART_REASONS = "started again after|not among the sequence's agents|not in the agent tree|never requested or awaited"
-INTERRUPTION_REASONS = "an earlier call .* no response|ended before its call|has lost the result|"
+INTERRUPTION_REASONS = (
+    "an earlier call .* no response|ended before its call|has lost the result|"
     "again after its answer|after an escalation"
+)
 STATUSES = {Saga.STATE_COMMITTED: "committed", Saga.STATE_COMPENSATED: "compensated"}
 SHARED_ARGUMENTS = cache(Arguments)
 """Each run builds its app again. These objects never change, and their schemas are slow to build."""
