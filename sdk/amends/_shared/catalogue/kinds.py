@@ -59,7 +59,7 @@ class WarningText(str):
 
     @property
     def code(self) -> str:
-        """The warning's name in the reference, such as `withdrawn-call`."""
+        """The warning's name in the reference, such as `dropped-question`."""
         return self.kind.code
 
     @property

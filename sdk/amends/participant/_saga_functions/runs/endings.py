@@ -81,7 +81,7 @@ def raised(error: BaseException, where: str = "") -> RunFailedError:
 
     # Python raises these for `await charge(payment)` and `charge(payment).receipt`.
     if isinstance(bug, TypeError | AttributeError) and (unused := unused_in_run.get()):
-        _, method = unused[-1]
+        _, method, _ = unused[-1]
         hint = UNUSED_CALL % method
         bug.add_note(hint)
         message += f". {hint}"

@@ -1,0 +1,70 @@
+"""The mistakes of a saga function that could give a wrong result. `Mistakes` finds them, and fails the run."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Fault(NamedTuple):
+    """A kind of fault. Its description must fit the 512 bytes of a run's error.
+
+    Attributes:
+        code: Its name under "Faults" in the amends manual.
+        harm: A `str.format` template that gets the `name` of a step, a signal or a method.
+        cure: What to write instead.
+    """
+
+    code: str
+    harm: str
+    cure: str
+
+    def describe(self, name: str, line: str) -> str:
+        place = f" in {line}" if line else ""
+        return f"{self.harm.format(name=name)}{place}. {self.cure} [{self.code}]"
+
+
+DROPPED_CALL = Fault(
+    "dropped-call",
+    "the saga would go on without {name}, whose call is never run",
+    "Calling a step only describes a call. Pass it to saga.call() or saga.pivot(), and build only the calls that run",
+)
+UNREAD_FAILURE = Fault(
+    "unread-failure",
+    "the saga would commit without step {name!r}, whose failure nothing has read",
+    "Await its task before the pivot or the return. To go on without the step, catch StepFailed in that task",
+)
+IGNORED_REJECTION = Fault(
+    "ignored-rejection",
+    "the saga would commit although a task raised Rejected with the reason {name}",
+    "Await that task before the pivot or the return, and not with return_exceptions=True. To go on, catch Rejected",
+)
+UNREAD_EFFECT = Fault(
+    "unread-effect",
+    "the saga would commit with the effect of step {name!r}, whose result the function has discarded",
+    "Await its task, put the steps in saga.savepoint(), or use gather(..., return_exceptions=True)",
+)
+CANCELLED_EFFECT = Fault(
+    "cancelled-effect",
+    "past the point of no return, cancelling would lose step {name!r} or let a fallback repeat its effect",
+    "If the step must run, use retriable(). For a fallback, use try_call() with retry= instead of a race",
+)
+SHARED_STEP_NAME = Fault(
+    "shared-step-name",
+    "compensate({name!r}) would undo several steps of that name",
+    "To undo only one, put it in saga.savepoint(). To undo them all, pass every=True",
+)
+SAVEPOINT_NOT_ENTERED = Fault(
+    "savepoint-not-entered",
+    "step {name!r} would stay, because the function compensates a savepoint that it never entered",
+    "Put the step inside the savepoint's `with` or `async with` block",
+)
+FALSE_RESULT_COMPENSATED = Fault(
+    "false-result-compensated",
+    "compensation= would undo step {name!r} even if it does nothing and returns False or None",
+    "Let the step raise Rejected instead, or give its result to the compensation with compensation=lambda result: ...",
+)
+ASYNCIO_TIMER = Fault(
+    "asyncio-timer",
+    "an asyncio timer starts again in each run, so it may never fire while the function awaits step {name!r}",
+    "Pass timeout= to the step, or race it with saga.sleep()",
+)
