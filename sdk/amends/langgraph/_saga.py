@@ -17,7 +17,7 @@ from amends._client.client_driven.sync_sagas import SyncAttachedSaga
 from amends._definition.calls.methods import as_call, with_declared
 from amends._definition.parameters import NO_INPUT
 from amends._shared.threads import running_loop
-from amends.errors import SagaNotRunningError, StepNameInUseError, StepRejected
+from amends.errors import SagaNotRunningError, StepFailed, StepNameInUseError
 from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.rollback_reasons import dropped_error
 from amends.langgraph._thread import GraphRunError
@@ -170,9 +170,9 @@ class GraphSaga(AttachedSaga):
     async def _send(self, name: str, key: str, send: Callable[[str], Awaitable[Any]]) -> Any:
         try:
             return await send(name)
-        except (StepRejected, SagaNotRunningError) as error:
+        except (StepFailed, SagaNotRunningError) as error:
             self.tasks.steps.discard(name)
-            if isinstance(error, StepRejected):
+            if isinstance(error, StepFailed):
                 await self.tasks.watchdog.watched(self.tasks.steps.note_rejection(name, key))
             raise
 
@@ -192,7 +192,7 @@ class GraphSaga(AttachedSaga):
             return await asyncio.wrap_future(future)
         try:
             result = await request
-        except StepRejected:
+        except StepFailed:
             self.failures.pop(name, None)
             raise
         except Exception as error:
@@ -224,7 +224,7 @@ def current_saga() -> AttachedSaga:
     of the original, so `reserve_TEA-42` becomes `reserve_tea_42_0be933bb36881618`. A read-only step that repeats its
     name reads again, under the name with a suffix. A restarted node gets its recorded results.
 
-    A rejected step raises `StepRejected` and had no effect, so the graph may catch that. A later call with that name
+    A failed step raises `StepFailed` and had no effect, so the graph may catch that. A later call with that name
     asks the service again, under a suffix that `required_steps` accepts. A restarted node gets the recorded rejection,
     unless it has changed the request or `with_retry` or `update_state` has restarted it. Any other error of a step
     rolls the saga back even if your code catches it, unless the node repeats the step with success.

@@ -28,7 +28,7 @@ from amends.errors import (
     SagaCompensated,
     SagaCompensationFailed,
     SagaNotRunningError,
-    StepRejected,
+    StepFailed,
     WaitTimeoutError,
 )
 from amends.participant.errors import NotDone, OutcomeUnknownError
@@ -79,7 +79,7 @@ POSITION_PREFIX = "step-"
 ANOTHER_SAGA = "the restarted program opened another saga"
 
 OUTCOME_ERRORS = (
-    StepRejected,
+    StepFailed,
     SagaCompensated,
     SagaCompensationFailed,
     SagaNotRunningError,
