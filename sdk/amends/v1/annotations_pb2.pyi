@@ -153,6 +153,7 @@ class StepOptions(_message.Message):
     NOTHING_TO_UNDO_CODES_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_WINDOW_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
     compensation: _builtins.str
     """The method that undoes this one: a method of the same service ("Void") or a full name
     ("shop.payments.v1.PaymentsService/Void"). Optional.
@@ -164,6 +165,10 @@ class StepOptions(_message.Message):
     guarantee: Global___Guarantee.ValueType
     """How the method handles duplicate calls. Unset: `GUARANTEE_NONE`, but `GUARANTEE_KEY` if the method is called as a
     read, or if the Python SDK has derived it from a function.
+    """
+    whole: _builtins.bool
+    """On the lookup of a long step: it succeeds only once all the work is done, for example because it reads a marker
+    that the step writes last. Default: a step with a checkpoint is parked if only its lookup says that it succeeded.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -217,10 +222,11 @@ class StepOptions(_message.Message):
         nothing_to_undo_codes: Global___StatusCodes | None = ...,
         idempotency_window: _duration_pb2.Duration | None = ...,
         heartbeat: _duration_pb2.Duration | None = ...,
+        whole: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "idempotency_window", b"idempotency_window", "nothing_to_undo_codes", b"nothing_to_undo_codes", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "compensation", b"compensation", "guarantee", b"guarantee", "heartbeat", b"heartbeat", "idempotency_window", b"idempotency_window", "lookup", b"lookup", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_rejected_codes", b"added_rejected_codes", "already_done_codes", b"already_done_codes", "compensation", b"compensation", "guarantee", b"guarantee", "heartbeat", b"heartbeat", "idempotency_window", b"idempotency_window", "lookup", b"lookup", "nothing_to_undo_codes", b"nothing_to_undo_codes", "removed_rejected_codes", b"removed_rejected_codes", "timeout", b"timeout", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

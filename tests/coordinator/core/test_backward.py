@@ -50,8 +50,8 @@ def test_rejection_compensates_earlier_steps_in_reverse() -> None:
     assert saga.failure.message == "it said FAILED_PRECONDITION"
 
 
-def test_unsealed_refusal_after_unknown_is_compensated() -> None:
-    """S4: our own first attempt may have caused the refusal."""
+def test_unsealed_refusal_after_unknown_is_compensated_only_by_force() -> None:
+    """S4: our own first attempt may have caused the refusal, or another owner may have that name."""
     saga = play(
         saga_of(step("reserve", needs_response=False, budget=retry(refusals=2, total_s=60))),
         """
@@ -67,7 +67,15 @@ def test_unsealed_refusal_after_unknown_is_compensated() -> None:
           call reserve action #3
         reserve ALREADY_EXISTS
           reserve action UNKNOWN
-          saga COMPENSATING, OUTCOME_UNKNOWN of reserve
+          saga COMPENSATION_FAILED, OUTCOME_UNKNOWN of reserve
+          dead letter: reserve compensation OUTCOME_UNKNOWN
+        retry reserve compensation
+          refused: KEY_EXPIRED
+        retry reserve compensation forced
+          reserve compensation PENDING
+          saga COMPENSATING
+          dead letter closed: reserve compensation OUTCOME_UNKNOWN
+        wake
           call reserve compensation #1
         reserve compensation OK
           reserve compensation SUCCEEDED

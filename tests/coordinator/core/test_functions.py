@@ -129,14 +129,14 @@ def test_the_point_of_no_return_is_the_first_pivot_that_has_not_failed():
     assert steps.point_of_no_return_step(function.saga) == "mail"
 
 
-@pytest.mark.parametrize(("has_lost_worker", "launch_count"), [(False, 1), (True, 2)])
-def test_a_run_that_died_with_its_node_is_replaced_at_once_and_has_not_failed(has_lost_worker, launch_count):
-    function = Function(function_of())
+@pytest.mark.parametrize("has_lost_worker", [False, True])
+def test_a_run_that_died_with_its_node_has_failed(has_lost_worker):
+    function = Function(function_of(budget=retry(refusals=5)))
     function.add(added_call(read("a")))
     function.decide(Adopted, None, has_lost_worker)
 
-    assert function.launch.attempt == launch_count
-    assert function.launch.refusals == 0
+    assert function.launch.waiting == has_lost_worker
+    assert function.launch.refusals == int(has_lost_worker)
 
 
 def test_only_a_new_step_resets_the_count_of_failed_runs():

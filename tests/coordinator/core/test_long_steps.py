@@ -88,7 +88,13 @@ def test_rejected_retry_does_not_hide_that_a_silent_handler_may_still_run():
           accepted
         wake
           restore action UNKNOWN
+          saga COMPENSATION_FAILED
+          dead letter: restore compensation OUTCOME_UNKNOWN
+        retry restore compensation forced
+          restore compensation PENDING
           saga COMPENSATING
+          dead letter closed: restore compensation OUTCOME_UNKNOWN
+        wake
           call restore compensation #1
         restore compensation OK
           restore compensation SUCCEEDED

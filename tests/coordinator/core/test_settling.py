@@ -122,16 +122,12 @@ def test_removed_rejected_codes_are_unknown() -> None:
           call pay action #1
         [3s] pay FAILED_PRECONDITION
           pay action UNKNOWN
-          saga COMPENSATING, OUTCOME_UNKNOWN of pay
-          call pay compensation #1
-        pay compensation OK
-          pay compensation SUCCEEDED
-          saga COMPENSATED
-          unproven: NO_OTHER_OWNER of pay
+          saga COMPENSATION_FAILED, OUTCOME_UNKNOWN of pay
+          dead letter: pay compensation OUTCOME_UNKNOWN
         """,
     )
 
-    assert saga.unproven
+    assert saga.compensations_owed == 1
 
 
 def test_already_done_by_us() -> None:
@@ -175,7 +171,7 @@ def test_already_done_by_another() -> None:
 
 @pytest.mark.invariant("S4")
 def test_already_done_after_unknown_may_have_happened() -> None:
-    """ALREADY_EXISTS after an unknown attempt may refer to that attempt's effect, so the step is compensated."""
+    """ALREADY_EXISTS after an unknown attempt may refer to that attempt's effect, or to another owner's resource."""
     saga = play(
         saga_of(step("reserve", lookup=True, already_done_codes=DONE_BEFORE, needs_response=False)),
         """
@@ -190,16 +186,12 @@ def test_already_done_after_unknown_may_have_happened() -> None:
           call reserve lookup #1
         reserve lookup NOT_FOUND
           reserve lookup REJECTED
-          saga COMPENSATING, OUTCOME_UNKNOWN of reserve
-          call reserve compensation #1
-        reserve compensation OK
-          reserve compensation SUCCEEDED
-          saga COMPENSATED
-          unproven: NO_OTHER_OWNER of reserve
+          saga COMPENSATION_FAILED, OUTCOME_UNKNOWN of reserve
+          dead letter: reserve compensation OUTCOME_UNKNOWN
         """,
     )
 
-    assert saga.unproven
+    assert saga.compensations_owed == 1
 
 
 @pytest.mark.invariant("S4")
@@ -214,16 +206,12 @@ def test_already_done_stays_unknown_if_the_lookup_fails() -> None:
           call reserve lookup #1
         [5s] reserve lookup UNAVAILABLE
           reserve lookup UNKNOWN
-          saga COMPENSATING, OUTCOME_UNKNOWN of reserve
-          call reserve compensation #1
-        reserve compensation OK
-          reserve compensation SUCCEEDED
-          saga COMPENSATED
-          unproven: NO_OTHER_OWNER of reserve
+          saga COMPENSATION_FAILED, OUTCOME_UNKNOWN of reserve
+          dead letter: reserve compensation OUTCOME_UNKNOWN
         """,
     )
 
-    assert saga.unproven
+    assert saga.compensations_owed == 1
 
 
 @pytest.mark.invariant("S6")

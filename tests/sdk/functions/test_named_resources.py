@@ -71,7 +71,8 @@ async def test_parent_must_accept_the_doubt_of_a_child_that_met_already_exists(s
 
     @shop.saga()
     async def provision(saga: RunningSaga, item: Item) -> None:
-        await saga.call(create(item), codes=Codes(already_done=[StatusCode.ALREADY_EXISTS]))
+        codes = Codes(already_done=[StatusCode.ALREADY_EXISTS])
+        await saga.call(create(item), codes=codes, on_unknown=OnUnknown.COMPENSATE)
         raise Rejected("no quota")
 
     @shop.saga()
@@ -99,14 +100,15 @@ async def test_parent_must_accept_the_doubt_of_a_child_that_met_already_exists(s
     ],
     ids=["ALREADY_EXISTS", "own reason", "code that is no rejection", "no conflict"],
 )
+@pytest.mark.parametrize("on_unknown", [None, OnUnknown.COMPENSATE])
 @on_virtual_time
-async def test_rollback_after_a_conflict_says_that_another_owner_may_have_lost_a_resource(shop, conflict, options):
+async def test_delete_after_a_conflict_needs_consent(shop, conflict, options, on_unknown):
     """S4: the first request is lost, and every retry finds the name taken."""
 
     @shop.service.step
     async def create(item: Item) -> None:
         shop.log.append("create")
-        if conflict is None or len(shop.log) == 1:
+        if conflict is None or shop.log.count("create") == 1:
             raise ConnectionResetError
         raise conflict
 
@@ -116,14 +118,22 @@ async def test_rollback_after_a_conflict_says_that_another_owner_may_have_lost_a
 
     @shop.saga()
     async def provision(saga: RunningSaga, item: Item) -> None:
-        await saga.call(create(item), **options)
+        await saga.call("earlier", shop.do("earlier"), compensation=shop.do("undo earlier"))
+        await saga.call(create(item), on_unknown=on_unknown, **options)
 
     async with shop.started(provision) as handle:
-        await handle.wait()
-        (assumption,) = (await handle.get()).assumptions
+        end = await handle.wait()
+        assumptions = (await handle.get()).assumptions
 
-    assert shop.log[-1] == "delete"
-    assert ("another owner's resource may be gone" in assumption.description) == (conflict is not None)
+    if conflict is not None and on_unknown is None:
+        (letter,) = end.dead_letters
+        assert (letter.step, letter.direction, letter.reason) == ("create", "COMPENSATION", "OUTCOME_UNKNOWN")
+        assert "another owner's resource" in letter.last_error
+        assert shop.log[-2:] == ["create", "undo earlier"]
+    else:
+        (assumption,) = assumptions
+        assert ("another owner's resource may be gone" in assumption.description) == (conflict is not None)
+        assert shop.log[-2:] == ["delete", "undo earlier"]
 
 
 @on_virtual_time

@@ -443,7 +443,9 @@ class Oracle:
         pause = self._evidence.pause
         is_lost = pause is not None and undo.time_s < pause.released_s
         reason = self._summary.failure_reason
-        return undo.detail in ("", BY_HAND, reason) or (is_lost and reason in ("HANGING_ACTION", "RESOLVED_DID_NOT_HAPPEN"))
+        return undo.detail in ("", BY_HAND, reason) or (
+            is_lost and reason in ("HANGING_ACTION", "RESOLVED_DID_NOT_HAPPEN")
+        )
 
     def _check_requests(self):
         """S2: every call reached the right participant with the right values."""
@@ -519,11 +521,10 @@ class Oracle:
                 yield "failed-without-cause", f"a client was told that step {name} was rejected"
 
     def _check_unclaimed(self):
-        """Only an unproven commit with `resume=True` includes a step that its run did not request or keep."""
+        """No commit includes a step that its run did not request or keep, unless clients share the saga."""
         evidence = self._evidence
         runs = [self._saga.runs[number] for number in evidence.committers] if self._saga.runs else []
-        is_proven = not (self._summary.unproven or any(run.attach for run in runs))
-        if self._committed and (is_proven or all(run.resume == "rerun" for run in runs)):
+        if self._committed and not any(run.attach for run in runs):
             live = {name for name, rows in self._rows.items() if live_tickets(rows)}
             if self._saga.runs and not any(live <= evidence.requested[number] for number in evidence.committers):
                 yield "effect-left", f"no run that committed had requested all of {sorted(live)}"
@@ -589,7 +590,7 @@ class Oracle:
         gave_up = evidence.rejections or evidence.errors or any(run.ending or run.interrupt for run in saga.runs)
         effect_fails = any(step.form == "effect" and (step.behavior or step.caller) for step in saga.steps)
         abandons = any(step.caller == "abandons" for step in saga.steps)
-        drops_steps = any(run.resume == "rerun" and (abandons or run.skips != run.keeps) for run in saga.runs)
+        drops_steps = any(abandons or run.skips != run.keeps for run in saga.runs)
         impatient = any(run.impatient for run in saga.runs)
         is_aborted = "abort" in evidence.accepted or self._may_be_aborted
 
@@ -653,18 +654,12 @@ class Oracle:
             elif step and letter.reason == "OUTCOME_UNKNOWN" and not (self._rows[letter.step] or causes.can_hide(step)):
                 yield "letter-for-nothing", f"step {letter.step} never began, but it needed an operator"
 
-    def _may_leave_unclaimed(self, number):
-        run = self._saga.runs[number]
-        abandons = any(step.caller == "abandons" for step in self._saga.steps)
-        return run.resume != "rerun" and (run.skips != run.keeps or abandons)
-
     def _check_unproven(self):
-        """`unproven` needs an unclaimed step or an unknown outcome without a barrier, or it would excuse anything."""
+        """`unproven` needs an unknown outcome without a barrier, or it would excuse anything."""
         steps = [step for step in self._saga.steps if step.form not in READ_FORMS or step.has_pieces]
         causes = self._causes
         weak = [s for s in steps if not causes.is_exact(s) or s.form == "effect" or s.window_s or s.settle_delay_s]
-        is_assumed = any(self._may_leave_unclaimed(number) for number in self._evidence.committers)
-        is_assumed = is_assumed or self._relatives.is_any_unproven
+        is_assumed = self._relatives.is_any_unproven
         if self._summary.unproven and not (is_assumed or self._evidence.pause or any(map(causes.can_be_unknown, weak))):
             yield "unproven-without-cause", "every call had a definite outcome or a barrier"
 

@@ -151,11 +151,11 @@ def test_effect_that_never_began_needs_no_operator(interrupt, history, expected)
 
 @pytest.mark.parametrize("resume", ["rerun", True])
 @pytest.mark.parametrize("unproven", [False, True])
-def test_only_an_unproven_commit_of_a_plain_resume_has_unclaimed_steps(resume, unproven):
+def test_no_commit_has_unclaimed_steps(resume, unproven):
     saga = {"runs": (Run(interrupt="kill"), Run(resume, skips=("a",)))}
     told = {"attempted": {"a", "b"}, "requested": {0: {"a"}, 1: {"b"}}, "committers": {1}}
     found = rules((A, B), COMMITTED._replace(unproven=unproven), "+a +b", saga=saga, **told)
-    assert ("effect-left" not in found) == (not found) == (resume is True and unproven)
+    assert "effect-left" in found
 
 
 @pytest.mark.parametrize(("told", "expected"), [(True, []), (False, ["duplicated"])])

@@ -7,8 +7,7 @@ would stay, and the saga would commit without a sign of them.
 So the run names the cancelled long steps that must stop. The engine tells them to, and the function's compensations
 wait until they have stopped. Each such step is then rejected, like a call that was withdrawn.
 
-The coordinator does this waiting, and not the run. A run that waited could not replay a history that 0.10.0 stored, in
-which the compensation came first.
+For the steps that cannot be stopped, the run does the waiting: it delays its request for the compensation.
 """
 
 from __future__ import annotations
@@ -47,15 +46,15 @@ def stop(draft: Draft, name: StepName) -> None:
 def doubt_dependents(draft: Draft, names: Iterable[StepName]) -> None:
     """Mark the saga unproven for each of these long steps that may still write after a new compensation has run.
 
-    That applies to a step that is still running and has not been told to stop, and to one that has left a hung handler.
+    That applies to a step that has left a hung handler. It also applies to one that is still running and has not been
+    told to stop, although the SDK waits for such a step before it asks for the compensation.
     """
     for name in names:
         action = draft.intent(name, ACTION)
         if name in state_of(draft).stopping:
             continue
-        if action is None or not guards.has_outcome(action):  # Its request may still be on its way.
-            draft.assume(Assumption.UNDO_MISSED_NO_PIECE, name)
-        elif guards.may_wake_after_undo(draft.plan.by_name[name], action):
+        # Without an action, the step's request may still be on its way.
+        if not (action and guards.has_outcome(action)) or guards.may_wake_after_undo(draft.plan.by_name[name], action):
             draft.assume(Assumption.HANDLER_STOPPED, name)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends import Committed, InvalidRequestError, Retry, SagaIdInUseError, StepRejected, is_set
+from amends import Committed, InvalidRequestError, OnUnknown, Retry, SagaIdInUseError, StepRejected, is_set
 from amends_coordinator.definitions.explain import explain
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
 from tests.support.participant.bank import Script, calls, charge, payment, rehearse
@@ -32,7 +32,8 @@ def test_matching_response_is_rejected_without_a_compensation(test, expected):
 
 @pytest.mark.parametrize("then", ["crash", "decline", "reject"])
 def test_unknown_outcome_is_compensated_when_attempts_run_out(then):
-    end = pay("crash", then, rejected_if=lambda r: r.declined, retry=Retry(maximum_attempts=3))
+    retry = Retry(maximum_attempts=3)
+    end = pay("crash", then, rejected_if=lambda r: r.declined, retry=retry, on_unknown=OnUnknown.COMPENSATE)
     assert end.reason == "OUTCOME_UNKNOWN"
     assert calls == [("charge", "acme")] * 3 + [("refund", "acme")]
 

@@ -136,8 +136,7 @@ async def test_only_sealed_rejection_settles_unknown_attempt(tmp_path: Path) -> 
 
     assert short(found["sealed"]) == ("COMPENSATED", "REJECTED", "")
     assert not found["sealed"].unproven
-    assert short(found["unsealed"]) == ("COMPENSATED", "UNKNOWN", "SUCCEEDED")
-    assert found["unsealed"].unproven
+    assert short(found["unsealed"]) == ("COMPENSATION_FAILED", "UNKNOWN", "PARKED")
     assert len(steps.calls("unsealed/action")) == 3, "one unknown, and two refusals that spent the budget"
     assert short(found["sealed_later"]) == ("COMPENSATED", "REJECTED", "")
 

@@ -676,6 +676,20 @@ def conflicts_are_reported(move: Move) -> Iterator[str]:
                 yield f"{step} has met a conflict, and its assumption does not say so"
 
 
+def conflicts_need_consent(move: Move) -> Iterator[str]:
+    """After ALREADY_EXISTS, only the program or an operator may let a compensation delete by that name."""
+    for call in move.calls:
+        if not isinstance(call, CallCompensation) or move.before.intent(call.step, Direction.COMPENSATION):
+            continue
+
+        step = move.saga.plan.by_name[call.step]
+        action = move.saga.intent(call.step, Direction.ACTION)
+        if step.guarantee is Guarantee.BARRIER or step.compensates_after_refusal or step.action.heartbeat_us:
+            continue
+        if action.unsettled and any(CONFLICT in (attempt.status_code, attempt.reason) for attempt in action.attempts):
+            yield f"{call} may delete another owner's resource, and nobody has allowed that"
+
+
 def accepted_aborts_are_kept(move: Move) -> Iterator[str]:
     """After an accepted abort the saga doesn't commit and doesn't pass the point of no return."""
     if not move.before.abort_requested:
@@ -793,6 +807,7 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("S2", never_with_a_forgotten_key),
     ("S3", runs_alone),
     ("S4", compensation_has_response),
+    ("S4", conflicts_need_consent),
     ("S4", another_request_undoes_nothing),
     ("S5", undone_in_order),
     ("S5", rollback_waits_for_calls),

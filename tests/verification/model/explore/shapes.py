@@ -108,6 +108,7 @@ class Scenario:
         names: The participant is a resource API, which recognizes a repeat only while the resource exists. The name
             is "free", or "taken" by another's resource.
         conflicts: An HTTP step calls that API, and reports its 409 as "unknown" or as "succeeded".
+        consents: The steps may be compensated after such a conflict, without an operator.
         lags: That API may answer a delete's first three attempts from a replica that does not have the resource yet.
         queues: Calls wait for a slot, or are turned away (see queueing.py).
         locks: The saga has a lock, and may start as a waiter (see locking.py). It will "wait" for as long as its own
@@ -165,6 +166,7 @@ class Scenario:
     old_rows: str = ""
     names: str = ""
     conflicts: str = ""
+    consents: bool = False
     lags: bool = False
     queues: bool = False
     locks: str = ""
@@ -329,6 +331,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
         and scenario.guarantee is Guarantee.BARRIER
         and kind is not StepKind.RETRIABLE,
         on_unknown=OnUnknown.PARK if scenario.park else OnUnknown.COMPENSATE,
+        compensates_after_refusal=scenario.consents,
         settle_delay_us=SETTLE_US if scenario.settle else None,
         at_most_once=scenario.at_most_once,
         response_read=(scenario.needs_response or scenario.undoes_by_id) and may_be_undone,

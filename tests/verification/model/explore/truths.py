@@ -53,7 +53,7 @@ def _delivered_once(graph: Graph, truths: Sequence[Truth]) -> Iterator[str]:
 
 
 def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[str]:
-    """Every effect happened once and was not compensated. Only an unproven saga may lack pieces of a long step."""
+    """Every effect happened once and was not compensated. A long step has all of its pieces."""
     for number, step in enumerate(graph.plan.steps):
         truth = truths[number]
         if step.kind is StepKind.READ_ONLY or facts.excused[number]:
@@ -61,7 +61,7 @@ def _committed(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterator[
         is_missing = truth.effects == 0 and graph.scenario.names != "taken"  # a get-or-create uses what it finds
         if is_missing or truth.undo_runs:
             yield f"S3: committed, but {step.name} did not happen or was undone"
-        elif truth.memory is Memory.PARTLY_DONE and not (facts.unproven and step.action.heartbeat_us):
+        elif truth.memory is Memory.PARTLY_DONE:
             yield f"S3: committed, but only a part of {step.name} is done"
         elif truth.effects > 1 and not _is_admitted(step.guarantee, facts):
             yield f"S3: committed, and {step.name} happened more than once"

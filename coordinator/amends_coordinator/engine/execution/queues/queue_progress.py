@@ -97,6 +97,7 @@ class QueueProgress:
         self._clock = clock
         self._directory = directory
         self._heard_times: dict[str, Instant] = {}  # by participant
+        self._ended_times: dict[str, Instant] = {}  # the end of each participant's last attempt
         self.records: dict[QueueName, _Record] = {}
         self.own: list[QueueSummary] = []
         self.of_peers: list[QueueSummary] = []
@@ -109,6 +110,7 @@ class QueueProgress:
         if answer.full_limit:
             return
         record.turn_time = now
+        self._note_end(name.participant, now)
         if got_reply(answer):
             record.reply_count += 1
             self._note_reply(name, now)
@@ -133,6 +135,13 @@ class QueueProgress:
         now = self._clock.now()
         return max(0, now - self._heard_times.get(participant, now))
 
+    def has_unanswered(self, participant: str) -> bool:
+        """Whether an attempt at any node has ended since a participant's last reply, and so has had no reply."""
+        return self._ended_times.get(participant, 0) > self._heard_times.get(participant, 0)
+
+    def _note_end(self, participant: str, time: Instant) -> None:
+        self._ended_times[participant] = max(time, self._ended_times.get(participant, time))
+
     def limits_to_yield(self, queue: QueueKey) -> set[SharedLimit]:
         """Return the limits at which a call of another node goes before this queue."""
         now = self._clock.now()
@@ -150,6 +159,7 @@ class QueueProgress:
         last_heard_time = max(self._heard_times.values(), default=now)
         if last_heard_time > now + LIFETIME_US:  # The clock was set back.
             self._heard_times.clear()
+            self._ended_times.clear()
             self.records.clear()
         for name in waits:
             self._record(name, now)
@@ -180,6 +190,8 @@ class QueueProgress:
         for summary in self.of_peers:
             if summary.reply_time and summary.instance_id in ("", *self._instance_ids(summary.name)):
                 self._note_reply(summary.name, summary.reply_time)
+            if summary.turn_time > summary.began_time:  # The two are equal until an attempt has ended.
+                self._note_end(summary.name.participant, summary.turn_time)
             if summary.wait is not None:
                 self._record(summary.name, now)  # The peer needs this node's replies.
                 self.has_work.set()

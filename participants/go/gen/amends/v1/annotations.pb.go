@@ -105,9 +105,9 @@ func (StatusCode) EnumDescriptor() ([]byte, []int) {
 type Guarantee int32
 
 const (
-	// Never sent; an unset guarantee counts as `GUARANTEE_KEY`.
+	// Never sent; see `StepOptions.guarantee` for the default.
 	Guarantee_GUARANTEE_UNSPECIFIED Guarantee = 0
-	// No deduplication: a retry may apply the effect twice.
+	// No deduplication. A call that may have run is never sent again, except by an operator.
 	Guarantee_GUARANTEE_NONE Guarantee = 1
 	// One effect per key, even after the compensation. A first attempt that arrives that late still takes effect.
 	Guarantee_GUARANTEE_KEY Guarantee = 2
@@ -423,7 +423,8 @@ type StepOptions struct {
 	Lookup string `protobuf:"bytes,2,opt,name=lookup,proto3" json:"lookup,omitempty"`
 	// Deadline of one attempt. From 1 ms to 1 h. Unset: 5 s, or 1 h with a `heartbeat`.
 	Timeout *durationpb.Duration `protobuf:"bytes,3,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// How the method handles duplicate calls. Unset: `GUARANTEE_KEY`.
+	// How the method handles duplicate calls. Unset: `GUARANTEE_NONE`, but `GUARANTEE_KEY` if the method is called as a
+	// read, or if the Python SDK has derived it from a function.
 	Guarantee Guarantee `protobuf:"varint,4,opt,name=guarantee,proto3,enum=amends.v1.Guarantee" json:"guarantee,omitempty"`
 	// Additional codes that count as a rejection (see `StatusCode`): the call had no effect and never will.
 	// `STATUS_CODE_ABORTED` is not allowed with `GUARANTEE_BARRIER`, where it means that a duplicate is still running.
@@ -442,7 +443,10 @@ type StepOptions struct {
 	// Makes the method a long step: the longest time between two reports of its handler, which only the Python SDK can
 	// make. An attempt that is silent for so long is retried. It does not apply to a poll or a lookup. From 100 ms to
 	// 1 h. Unset: the handler makes no reports.
-	Heartbeat     *durationpb.Duration `protobuf:"bytes,10,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	Heartbeat *durationpb.Duration `protobuf:"bytes,10,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	// On the lookup of a long step: it succeeds only once all the work is done, for example because it reads a marker
+	// that the step writes last. Default: a step with a checkpoint is parked if only its lookup says that it succeeded.
+	Whole         bool `protobuf:"varint,11,opt,name=whole,proto3" json:"whole,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -545,6 +549,13 @@ func (x *StepOptions) GetHeartbeat() *durationpb.Duration {
 		return x.Heartbeat
 	}
 	return nil
+}
+
+func (x *StepOptions) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
 }
 
 // A set of status codes. The wrapper distinguishes an empty set from an unset field.
@@ -884,7 +895,7 @@ var File_amends_v1_annotations_proto protoreflect.FileDescriptor
 
 const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\n" +
-	"\x1bamends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xdb\x04\n" +
+	"\x1bamends/v1/annotations.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"\xf1\x04\n" +
 	"\vStepOptions\x12\"\n" +
 	"\fcompensation\x18\x01 \x01(\tR\fcompensation\x12\x16\n" +
 	"\x06lookup\x18\x02 \x01(\tR\x06lookup\x123\n" +
@@ -896,7 +907,8 @@ const file_amends_v1_annotations_proto_rawDesc = "" +
 	"\x15nothing_to_undo_codes\x18\b \x01(\v2\x16.amends.v1.StatusCodesR\x12nothingToUndoCodes\x12H\n" +
 	"\x12idempotency_window\x18\t \x01(\v2\x19.google.protobuf.DurationR\x11idempotencyWindow\x127\n" +
 	"\theartbeat\x18\n" +
-	" \x01(\v2\x19.google.protobuf.DurationR\theartbeat\":\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\theartbeat\x12\x14\n" +
+	"\x05whole\x18\v \x01(\bR\x05whole\":\n" +
 	"\vStatusCodes\x12+\n" +
 	"\x05codes\x18\x01 \x03(\x0e2\x15.amends.v1.StatusCodeR\x05codes\"\x96\x06\n" +
 	"\fPayloadField\x12\x1a\n" +

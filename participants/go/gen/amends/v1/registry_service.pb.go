@@ -41,7 +41,10 @@ type Participant struct {
 	UpdateTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=update_time,json=updateTime,proto3" json:"update_time,omitempty"`
 	// Connection settings of a static participant. Responses omit header values. Unset for a self-registering
 	// participant.
-	Connection    *StaticConnection `protobuf:"bytes,6,opt,name=connection,proto3" json:"connection,omitempty"`
+	Connection *StaticConnection `protobuf:"bytes,6,opt,name=connection,proto3" json:"connection,omitempty"`
+	// Output only: the names of its compensations' Python functions, by "package.Service/Method". The SDK sends them as
+	// comments in its descriptors. Set only by `ListParticipants`.
+	FunctionNames map[string]string `protobuf:"bytes,7,rep,name=function_names,json=functionNames,proto3" json:"function_names,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -114,6 +117,13 @@ func (x *Participant) GetUpdateTime() *timestamppb.Timestamp {
 func (x *Participant) GetConnection() *StaticConnection {
 	if x != nil {
 		return x.Connection
+	}
+	return nil
+}
+
+func (x *Participant) GetFunctionNames() map[string]string {
+	if x != nil {
+		return x.FunctionNames
 	}
 	return nil
 }
@@ -290,6 +300,8 @@ func (x *TlsOptions) GetServerName() string {
 type ParticipantInstance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the process, new at every start: `[A-Za-z0-9][A-Za-z0-9._~-]{0,127}`.
+	// End it with `.checked` if the process has no barrier, or one that obeys both `amends-if-unrecorded` and
+	// `amends-lacks-response`. Otherwise even an ordinary rollback can be `unproven`.
 	InstanceId string `protobuf:"bytes,1,opt,name=instance_id,json=instanceId,proto3" json:"instance_id,omitempty"`
 	// The gRPC target at which the coordinator reaches the instance: "10.0.0.7:7101".
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
@@ -504,7 +516,7 @@ type PayloadClass struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The names in `__amends_removed__`: former fields whose values the class may drop.
 	RemovedFields []string `protobuf:"bytes,1,rep,name=removed_fields,json=removedFields,proto3" json:"removed_fields,omitempty"`
-	// A digest of its validators' code. 0: it validates nothing.
+	// Only from release 0.11 or earlier: a digest of its validators' code. 0: it validates nothing.
 	ValidatorDigest uint32 `protobuf:"fixed32,2,opt,name=validator_digest,json=validatorDigest,proto3" json:"validator_digest,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1102,7 +1114,7 @@ var File_amends_v1_registry_service_proto protoreflect.FileDescriptor
 
 const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"\n" +
-	" amends/v1/registry_service.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb2\x02\n" +
+	" amends/v1/registry_service.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc6\x03\n" +
 	"\vParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bservices\x18\x02 \x03(\tR\bservices\x12<\n" +
@@ -1113,7 +1125,11 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"updateTime\x12;\n" +
 	"\n" +
 	"connection\x18\x06 \x01(\v2\x1b.amends.v1.StaticConnectionR\n" +
-	"connection\"\xbd\x02\n" +
+	"connection\x12P\n" +
+	"\x0efunction_names\x18\a \x03(\v2).amends.v1.Participant.FunctionNamesEntryR\rfunctionNames\x1a@\n" +
+	"\x12FunctionNamesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbd\x02\n" +
 	"\x10StaticConnection\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12'\n" +
 	"\x03tls\x18\x02 \x01(\v2\x15.amends.v1.TlsOptionsR\x03tls\x12B\n" +
@@ -1213,7 +1229,7 @@ func file_amends_v1_registry_service_proto_rawDescGZIP() []byte {
 	return file_amends_v1_registry_service_proto_rawDescData
 }
 
-var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_amends_v1_registry_service_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*Participant)(nil),                    // 0: amends.v1.Participant
 	(*StaticConnection)(nil),               // 1: amends.v1.StaticConnection
@@ -1231,49 +1247,51 @@ var file_amends_v1_registry_service_proto_goTypes = []any{
 	(*DeclaredSaga)(nil),                   // 13: amends.v1.DeclaredSaga
 	(*ListIncompatibilitiesResponse)(nil),  // 14: amends.v1.ListIncompatibilitiesResponse
 	(*Incompatibility)(nil),                // 15: amends.v1.Incompatibility
-	nil,                                    // 16: amends.v1.StaticConnection.HeadersEntry
-	nil,                                    // 17: amends.v1.PayloadClasses.ClassesEntry
-	nil,                                    // 18: amends.v1.ListIncompatibilitiesRequest.SagasEntry
-	(*timestamppb.Timestamp)(nil),          // 19: google.protobuf.Timestamp
-	(*descriptorpb.FileDescriptorSet)(nil), // 20: google.protobuf.FileDescriptorSet
-	(*durationpb.Duration)(nil),            // 21: google.protobuf.Duration
+	nil,                                    // 16: amends.v1.Participant.FunctionNamesEntry
+	nil,                                    // 17: amends.v1.StaticConnection.HeadersEntry
+	nil,                                    // 18: amends.v1.PayloadClasses.ClassesEntry
+	nil,                                    // 19: amends.v1.ListIncompatibilitiesRequest.SagasEntry
+	(*timestamppb.Timestamp)(nil),          // 20: google.protobuf.Timestamp
+	(*descriptorpb.FileDescriptorSet)(nil), // 21: google.protobuf.FileDescriptorSet
+	(*durationpb.Duration)(nil),            // 22: google.protobuf.Duration
 }
 var file_amends_v1_registry_service_proto_depIdxs = []int32{
 	3,  // 0: amends.v1.Participant.instances:type_name -> amends.v1.ParticipantInstance
-	19, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
-	19, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
+	20, // 1: amends.v1.Participant.create_time:type_name -> google.protobuf.Timestamp
+	20, // 2: amends.v1.Participant.update_time:type_name -> google.protobuf.Timestamp
 	1,  // 3: amends.v1.Participant.connection:type_name -> amends.v1.StaticConnection
-	2,  // 4: amends.v1.StaticConnection.tls:type_name -> amends.v1.TlsOptions
-	16, // 5: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
-	19, // 6: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
-	3,  // 7: amends.v1.RegisterParticipantRequest.instance:type_name -> amends.v1.ParticipantInstance
-	20, // 8: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
-	1,  // 9: amends.v1.RegisterParticipantRequest.connection:type_name -> amends.v1.StaticConnection
-	5,  // 10: amends.v1.RegisterParticipantRequest.payload_classes:type_name -> amends.v1.PayloadClasses
-	17, // 11: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
-	0,  // 12: amends.v1.RegisterParticipantResponse.participant:type_name -> amends.v1.Participant
-	21, // 13: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
-	0,  // 14: amends.v1.ListParticipantsResponse.participants:type_name -> amends.v1.Participant
-	20, // 15: amends.v1.ListIncompatibilitiesRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
-	5,  // 16: amends.v1.ListIncompatibilitiesRequest.payload_classes:type_name -> amends.v1.PayloadClasses
-	18, // 17: amends.v1.ListIncompatibilitiesRequest.sagas:type_name -> amends.v1.ListIncompatibilitiesRequest.SagasEntry
-	20, // 18: amends.v1.ListIncompatibilitiesRequest.output_descriptors:type_name -> google.protobuf.FileDescriptorSet
-	15, // 19: amends.v1.ListIncompatibilitiesResponse.incompatibilities:type_name -> amends.v1.Incompatibility
-	6,  // 20: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
-	13, // 21: amends.v1.ListIncompatibilitiesRequest.SagasEntry.value:type_name -> amends.v1.DeclaredSaga
-	4,  // 22: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
-	8,  // 23: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
-	10, // 24: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
-	12, // 25: amends.v1.RegistryService.ListIncompatibilities:input_type -> amends.v1.ListIncompatibilitiesRequest
-	7,  // 26: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
-	9,  // 27: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
-	11, // 28: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
-	14, // 29: amends.v1.RegistryService.ListIncompatibilities:output_type -> amends.v1.ListIncompatibilitiesResponse
-	26, // [26:30] is the sub-list for method output_type
-	22, // [22:26] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	16, // 4: amends.v1.Participant.function_names:type_name -> amends.v1.Participant.FunctionNamesEntry
+	2,  // 5: amends.v1.StaticConnection.tls:type_name -> amends.v1.TlsOptions
+	17, // 6: amends.v1.StaticConnection.headers:type_name -> amends.v1.StaticConnection.HeadersEntry
+	20, // 7: amends.v1.ParticipantInstance.lease_end_time:type_name -> google.protobuf.Timestamp
+	3,  // 8: amends.v1.RegisterParticipantRequest.instance:type_name -> amends.v1.ParticipantInstance
+	21, // 9: amends.v1.RegisterParticipantRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	1,  // 10: amends.v1.RegisterParticipantRequest.connection:type_name -> amends.v1.StaticConnection
+	5,  // 11: amends.v1.RegisterParticipantRequest.payload_classes:type_name -> amends.v1.PayloadClasses
+	18, // 12: amends.v1.PayloadClasses.classes:type_name -> amends.v1.PayloadClasses.ClassesEntry
+	0,  // 13: amends.v1.RegisterParticipantResponse.participant:type_name -> amends.v1.Participant
+	22, // 14: amends.v1.RegisterParticipantResponse.lease_timeout:type_name -> google.protobuf.Duration
+	0,  // 15: amends.v1.ListParticipantsResponse.participants:type_name -> amends.v1.Participant
+	21, // 16: amends.v1.ListIncompatibilitiesRequest.descriptors:type_name -> google.protobuf.FileDescriptorSet
+	5,  // 17: amends.v1.ListIncompatibilitiesRequest.payload_classes:type_name -> amends.v1.PayloadClasses
+	19, // 18: amends.v1.ListIncompatibilitiesRequest.sagas:type_name -> amends.v1.ListIncompatibilitiesRequest.SagasEntry
+	21, // 19: amends.v1.ListIncompatibilitiesRequest.output_descriptors:type_name -> google.protobuf.FileDescriptorSet
+	15, // 20: amends.v1.ListIncompatibilitiesResponse.incompatibilities:type_name -> amends.v1.Incompatibility
+	6,  // 21: amends.v1.PayloadClasses.ClassesEntry.value:type_name -> amends.v1.PayloadClass
+	13, // 22: amends.v1.ListIncompatibilitiesRequest.SagasEntry.value:type_name -> amends.v1.DeclaredSaga
+	4,  // 23: amends.v1.RegistryService.RegisterParticipant:input_type -> amends.v1.RegisterParticipantRequest
+	8,  // 24: amends.v1.RegistryService.DeregisterParticipant:input_type -> amends.v1.DeregisterParticipantRequest
+	10, // 25: amends.v1.RegistryService.ListParticipants:input_type -> amends.v1.ListParticipantsRequest
+	12, // 26: amends.v1.RegistryService.ListIncompatibilities:input_type -> amends.v1.ListIncompatibilitiesRequest
+	7,  // 27: amends.v1.RegistryService.RegisterParticipant:output_type -> amends.v1.RegisterParticipantResponse
+	9,  // 28: amends.v1.RegistryService.DeregisterParticipant:output_type -> amends.v1.DeregisterParticipantResponse
+	11, // 29: amends.v1.RegistryService.ListParticipants:output_type -> amends.v1.ListParticipantsResponse
+	14, // 30: amends.v1.RegistryService.ListIncompatibilities:output_type -> amends.v1.ListIncompatibilitiesResponse
+	27, // [27:31] is the sub-list for method output_type
+	23, // [23:27] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_amends_v1_registry_service_proto_init() }
@@ -1287,7 +1305,7 @@ func file_amends_v1_registry_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_amends_v1_registry_service_proto_rawDesc), len(file_amends_v1_registry_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -118,6 +118,6 @@ class LongParticipant(Participant):
     def _findings(self, truth):
         if truth.memory is Memory.DONE:
             return (FOUND_WHOLE, FOUND_RETURNED) if truth.has_checkpoint else (OK,)
-        if truth.memory is Memory.PARTLY_DONE and truth.has_checkpoint:
+        if truth.memory is Memory.PARTLY_DONE and truth.has_checkpoint and not self.scenario.whole:
             return NOT_FOUND, FOUND_PART
         return (NOT_FOUND,)

@@ -64,7 +64,12 @@ def _lookups(move):
     """An upload completes, and its reply is lost. The retry's refusal must not hide the work that the lookup finds."""
     cause = move.cause
     is_whole = isinstance(cause, AttemptEnded) and cause.answer in (FOUND_WHOLE, FOUND_RETURNED)
-    if is_whole and move.saga.intent(cause.step, Direction.ACTION).state is not IntentState.SUCCEEDED:
+    if not is_whole:
+        return
+
+    state = move.saga.intent(cause.step, Direction.ACTION).state
+    is_proof = cause.answer == FOUND_RETURNED or move.saga.plan.by_name[cause.step].lookup.finds_only_whole
+    if state is not IntentState.SUCCEEDED and (is_proof or state is not IntentState.PARKED):
         yield f"S12: {cause.step} has failed although its lookup has found the whole work"
 
 

@@ -23,12 +23,14 @@ class LongScenario(Scenario):
         embedded: A handler with a checkpoint is told to stop a heartbeat before the lease of its node ends.
         half_done: After a checkpoint, a handler may refuse or ask to try later, and a lookup may accept a part of the
             work. A handler may also fail in a shutdown, or finish and lose its reply.
+        whole: The lookup is declared to find only finished work, and does so.
     """
 
     heartbeats: str = ""
     slower: bool = False
     embedded: bool = False
     half_done: bool = False
+    whole: bool = False
 
 
 def long_plan_of(scenario):
@@ -40,6 +42,8 @@ def long_plan_of(scenario):
         changes = {}
         if step.name in long_calls:
             changes["action"] = replace(step.action, heartbeat_us=HEARTBEAT_US)
+        if scenario.whole:
+            changes["lookup"] = replace(step.lookup, finds_only_whole=True)
         if f"undo-{step.name}" in long_calls:
             changes["compensation"] = replace(step.compensation, heartbeat_us=HEARTBEAT_US)
         steps.append(replace(step, **changes))
@@ -90,6 +94,7 @@ LONG_SCENARIOS = (
     *(replace(FAULTY, shape=shape, lookup=True, half_done=True) for shape in "CP"),
     *(replace(OPERATED, shape=shape, lookup=True, half_done=True) for shape in "CPR"),
     replace(HALF_DONE, rounds=2),
+    *(replace(HALF_DONE, shape=shape, rounds=2, whole=True) for shape in "CP"),
     replace(HALF_DONE, shape="P", rounds=2, refusals=2, crashes=True),
     replace(HALF_DONE, lookup=False, aborts=True, outages=True),
     replace(HALF_DONE, needs_response=True, operator=True),
