@@ -99,7 +99,7 @@ def test_unknown_code_without_a_similar_one_cites_the_list(accept_warnings, capl
 @pytest.mark.parametrize("first", ["step-not-run", "step-not-run:pay"])
 @pytest.mark.parametrize("separator", [" ", ";", "; ", "|", ":", "\n"])
 def test_wrong_separator_in_the_variable_is_named(first, separator, monkeypatch, caplog):
-    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", f"{first}{separator}http-202")
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", f"{first}{separator}calls-queued")
 
     emit(MISTAKE("buy.pay"))
 
@@ -107,7 +107,7 @@ def test_wrong_separator_in_the_variable_is_named(first, separator, monkeypatch,
 
 
 def test_right_separators_get_no_notice(monkeypatch, caplog):
-    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "http-202 , step-not-run: shop.Till/Pay,")
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "calls-queued , step-not-run: shop.Till/Pay,")
 
     emit(MISTAKE("shop.Till/Pay"))
 

@@ -21,8 +21,6 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import grpc
 import httpx
 
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.steps import GONE_IN_ACTION, HTTP_202
 from amends.http._exchange import StoppedError
 from amends.http._httpx_fork import classes, library_of
 from amends.participant.context import Direction
@@ -115,9 +113,6 @@ class Classifier:
 
     def classify(self, exchange: Exchange) -> Result:
         """Return the response of a success, or the exception that reports any other outcome."""
-        if self._direction is Direction.ACTION and self._options.get("gone") is not None:
-            emit(GONE_IN_ACTION(describe(exchange.method, exchange.url, None)))
-
         response = exchange.response
         error = exchange.error
         if response is not None and not response.is_success:
@@ -140,13 +135,10 @@ class Classifier:
     def _success(self, response: httpx.Response, exchange: Exchange) -> Result:
         if response.status_code != HTTPStatus.ACCEPTED:
             return response
-        is_polled = self._options.get("polled")
         hint = "pass succeeded={202} if that means success"
-        if not is_polled:
-            emit(HTTP_202(describe(exchange.method, exchange.url, None)))
         if self._direction is Direction.COMPENSATION and not self._options.get("use_action_key"):
             return self._unknown(response, f"so the work is not undone yet; {hint}")
-        if is_polled:
+        if self._options.get("polled"):
             return response
         error = self._unknown(response, f"so the work may still fail; {hint}, or polled=True if the saga polls for it")
         error.forbids_retry = self._direction is Direction.ACTION and self._is_write and exchange.key is None

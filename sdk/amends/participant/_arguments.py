@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
@@ -123,3 +124,14 @@ def items(values: Iterable[T]) -> tuple[T, ...]:
 def _is_address(address: str) -> bool:
     match = ADDRESS.fullmatch(address)
     return match is not None and 0 < int(match["port"]) <= 65_535
+
+
+def refuse_flask_context(name: str) -> None:
+    """Every handler inherits the context variables of the start, so one step could roll back another's writes."""
+    flask = sys.modules.get("flask")
+    if flask is not None and flask.has_app_context():
+        raise InvalidParticipantError(
+            f"participant {name} cannot start inside a Flask application context, because all its steps would share "
+            "one `g` and one `db.session`. Start it outside, as with `contextvars.Context().run(asyncio.run, main())`, "
+            "and enter `with app.app_context():` in each step that needs it"
+        )

@@ -7,6 +7,7 @@ import pytest
 from amends import Rejected, Service
 from amends._shared.catalogue.emitting import Collector, current_collector
 from amends.participant._dispatch.python_steps.user_functions import action_of
+from amends.participant.errors import OutcomeUnknownError
 from tests.sdk.functions.lossy_server import HALF_A_BODY, OK, close, reset, serving, stall, status
 from tests.sdk.functions.shop import Item
 
@@ -55,7 +56,7 @@ def is_rejection(error, rejects=PaymentError, **declared):
             raise error
         raise PaymentError from error
 
-    with pytest.raises((Rejected, PaymentError, type(error))) as raised:
+    with pytest.raises((Rejected, PaymentError, OutcomeUnknownError, type(error))) as raised:
         action_of(charge)(Item())
     return raised.type is Rejected
 
@@ -68,15 +69,15 @@ def error_after(post, reply, ending=close, scheme="http://", **options):
 
 
 def outcome_of(error, rejects=PaymentError):
-    """Return "unknown", "rejected", or the codes of the warnings that a rejection gets."""
+    """Return "rejected", "unknown", or "unclear" for an unknown outcome that gets a notice."""
     collector = Collector()
     token = current_collector.set(collector)
     try:
-        if not is_rejection(error, rejects):
-            return "unknown"
+        if is_rejection(error, rejects):
+            return "rejected"
     finally:
         current_collector.reset(token)
-    return " ".join(warning.code for warning in collector.mistakes + collector.notices) or "rejected"
+    return "unclear" if collector.notices else "unknown"
 
 
 def vendor_module(name):

@@ -113,7 +113,7 @@ def test_error_that_leaves_a_commit_open_is_unknown(execute, database, sqlstate)
     [
         ("decryption failed or bad record mac", "unknown"),
         ("unexpected eof while reading", "unknown"),
-        ("certificate verify failed", "unclear-rejection"),
+        ("certificate verify failed", "unclear"),
     ],
 )
 def test_tls_error_of_libpq_is_unknown_unless_the_handshake_has_failed(reason, outcome):
@@ -144,7 +144,7 @@ async def test_server_connection_that_pgbouncer_loses_after_a_commit_is_unknown(
 @each_driver
 @pytest.mark.parametrize(
     ("message", "outcome"),
-    [("query timeout", "unknown"), ("query_timeout", "unclear-rejection"), ("query_wait_timeout", "unclear-rejection")],
+    [("query timeout", "unknown"), ("query_timeout", "unclear"), ("query_wait_timeout", "unclear")],
 )
 def test_timeout_of_pgbouncer_is_unknown_only_if_the_server_had_the_query(execute, database, message, outcome):
     error = error_of(execute, database, f"DO $$ BEGIN RAISE SQLSTATE '08P01' USING MESSAGE = '{message}'; END $$")
@@ -173,8 +173,8 @@ def test_statement_that_had_no_open_connection_is_a_rejection(database):
     assert outcome_of(psycopg_pool.PoolTimeout("couldn't get a connection")) == "rejected"
 
 
-def test_connection_error_with_a_new_wording_is_a_rejection_with_a_notice():
-    assert outcome_of(psycopg.OperationalError("die Verbindung ist weg")) == "unclear-rejection"
+def test_connection_error_with_a_new_wording_is_unclear():
+    assert outcome_of(psycopg.OperationalError("die Verbindung ist weg")) == "unclear"
 
 
 def with_redis(address):
@@ -290,9 +290,9 @@ def test_refused_connection_is_a_rejection(write):
 
 
 @pytest.mark.parametrize("write", [with_redis, with_async_redis])
-def test_refused_connection_of_redis_is_a_rejection_with_a_notice(write):
+def test_refused_connection_of_redis_is_unclear(write):
     """Its default retries report only this error if the server has crashed after the write."""
-    assert outcome_of(error_of(write, CLOSED_ADDRESS)) == "unclear-rejection"
+    assert outcome_of(error_of(write, CLOSED_ADDRESS)) == "unclear"
 
 
 @pytest.mark.parametrize(
@@ -322,8 +322,8 @@ def test_refusal_of_the_server_is_a_rejection(write, reply):
         (with_pymysql, mysql_packet(7, bytes(7)), "unknown"),
         (with_smtplib, b"garbage\r\n", "unknown"),
         (with_smtplib, b"250 " + b"x" * 9000 + b"\r\n", "unknown"),
-        (with_smtplib, b"250 queued\r\n421 shutting down\r\n", "unclear-rejection"),
-        (with_redis, b"-WRONGTYPE wrong kind of value script: 0a1b, on @user_script:2.\r\n", "unclear-rejection"),
+        (with_smtplib, b"250 queued\r\n421 shutting down\r\n", "unclear"),
+        (with_redis, b"-WRONGTYPE wrong kind of value script: 0a1b, on @user_script:2.\r\n", "unclear"),
     ],
     ids=["shutdown", "commit", "killed", "wrong packet", "no code", "long line", "failed QUIT", "script"],
 )
@@ -335,7 +335,7 @@ def test_error_that_can_follow_the_write_is_not_a_silent_rejection(write, reply,
     assert outcome_of(error) == outcome
 
 
-def test_redis_pipeline_whose_second_command_fails_is_a_rejection_with_a_notice():
+def test_redis_pipeline_whose_second_command_fails_is_unclear():
     """The first command may have been a read, so a correct program can get this error."""
 
     def write(address):
@@ -345,7 +345,7 @@ def test_redis_pipeline_whose_second_command_fails_is_a_rejection_with_a_notice(
     with serving(b"-ERR value is not an integer\r\n", close, read=read_redis) as server:
         error = error_of(write, server.address)
 
-    assert outcome_of(error) == "unclear-rejection"
+    assert outcome_of(error) == "unclear"
 
 
 def test_mail_client_that_never_connected_is_a_rejection():

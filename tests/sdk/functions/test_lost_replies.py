@@ -17,7 +17,7 @@ import requests
 import stripe
 import trustme
 
-from amends import Retry, RunningSaga, Service
+from amends import Compensated, Retry, RunningSaga, Service, TryLater
 from amends.testing import Rehearsal
 from amends.v1 import saga_pb2
 from tests.sdk.functions.lossy_server import (
@@ -177,9 +177,11 @@ def test_html_in_place_of_json_is_no_rejection(post):
     assert not is_rejection(error_after(post, b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>"))
 
 
-@pytest.mark.provokes("ambiguous-rejection")
+@pytest.mark.provokes("unclear-rejection")
 @pytest.mark.parametrize("post", [requests.post, partial(httpx.post, verify=trusting(None))], ids=["requests", "httpx"])
-def test_decline_whose_body_is_no_json_is_a_rejection(post):
+def test_json_error_without_a_status_is_no_rejection(post):
+    """The exception does not say whether the unreadable body was that of a decline or of a success."""
+
     def read_decline(url, timeout_s):
         response = post(url, timeout=timeout_s)
         try:
@@ -187,7 +189,7 @@ def test_decline_whose_body_is_no_json_is_a_rejection(post):
         except ValueError:
             raise PaymentError(response.text) from None
 
-    assert is_rejection(error_after(read_decline, b"HTTP/1.1 402 Payment Required\r\n\r\ndeclined"))
+    assert not is_rejection(error_after(read_decline, b"HTTP/1.1 402 Payment Required\r\n\r\ndeclined"))
 
 
 def test_json_error_of_requests_that_is_raised_or_quoted_is_no_rejection():
@@ -200,19 +202,19 @@ def test_json_error_of_requests_that_is_raised_or_quoted_is_no_rejection():
 
 
 @pytest.mark.parametrize("post", [with_httpx, with_urllib, with_aiohttp])
-def test_json_error_of_the_standard_library_gets_a_warning(post, warned):
+def test_json_error_of_the_standard_library_is_no_rejection(post, warned):
     """A body without a length ends at any close. A step that parses its own argument raises the same exception."""
-    assert is_rejection(error_after(post, OK + b'\r\n{"id'))
+    assert not is_rejection(error_after(post, OK + b'\r\n{"id'))
     assert "after a JSONDecodeError" in "".join(warned)
 
 
 @each_http_client
 @pytest.mark.parametrize("code", [400, 402, 500, 503])
-def test_other_status_is_a_rejection_with_a_warning_for_5xx(post, code, warned):
+def test_other_status_is_a_rejection_unless_it_is_a_server_error(post, code, warned):
     error = error_after(post, status(code))
 
-    assert is_rejection(error)
-    assert is_rejection(error, BASE_ERRORS[post])
+    assert is_rejection(error) == (code < 500)
+    assert is_rejection(error, BASE_ERRORS[post]) == (code < 500)
     assert (f"after HTTP status {code}" in "".join(warned)) == (code >= 500)
 
 
@@ -236,12 +238,12 @@ def test_lost_grpc_reply_is_no_rejection(post, loss):
 
 @each_grpc_client
 @pytest.mark.parametrize("code", [grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.RESOURCE_EXHAUSTED])
-def test_grpc_decline_is_a_rejection(post, code, warned):
+def test_grpc_decline_is_a_rejection_unless_its_response_may_have_been_too_large(post, code, warned):
     reply = headers_frame(GRPC_OK | {b"grpc-status": b"%d" % code.value[0]})
     with serving(reply, stall, read=read_grpc) as server:
         error = error_of(post, server.address)
 
-    assert is_rejection(error)
+    assert is_rejection(error) == (code is grpc.StatusCode.FAILED_PRECONDITION)
     assert ("after gRPC status" in "".join(warned)) == (code is grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
@@ -325,10 +327,10 @@ def test_cause_may_be_a_group_or_a_cycle():
 
 
 @pytest.mark.parametrize(
-    ("reply", "undone", "warns"), [(b"", ["refund"], False), (status(503), [], True)], ids=["closed", "503"]
+    ("reply", "undone"), [(b"", ["refund"]), (status(503), ["refund"]), (status(402), [])], ids=["closed", "503", "402"]
 )
 @on_virtual_time
-async def test_saga_refunds_a_lost_reply_and_warns_of_an_ambiguous_one(reply, undone, warns):
+async def test_saga_refunds_unless_the_reply_proves_a_decline(reply, undone):
     shop = Shop()
 
     @shop.service.step(rejects=PaymentError, retry=Retry(maximum_attempts=1))
@@ -351,4 +353,40 @@ async def test_saga_refunds_a_lost_reply_and_warns_of_an_ambiguous_one(reply, un
 
     assert server.charges == 1
     assert shop.log == undone
-    assert any("HTTP status 503" in text for text in shop.rehearsal.warnings) == warns
+
+
+@pytest.mark.parametrize(
+    ("make_cause", "options", "undone"),
+    [
+        (partial(error_after, with_httpx, b""), {}, ["refund"]),
+        (partial(error_after, with_requests, b"", reset), {}, ["refund"]),
+        (partial(error_after, with_httpx, b""), {"polling": True}, []),
+        (partial(error_of, with_httpx, f"http://{CLOSED_ADDRESS}"), {}, []),
+        (partial(error_after, with_httpx, status(429)), {}, []),
+        (TimeoutError, {}, []),
+    ],
+    ids=["closed", "reset", "poll", "refused", "429", "lock timeout"],
+)
+@on_virtual_time
+async def test_try_later_after_a_lost_reply_does_not_skip_the_refund(make_cause, options, undone):
+    shop = Shop()
+    cause = make_cause()
+
+    @shop.service.step
+    async def charge_card() -> None:
+        raise TryLater("the bank is unreachable", **options) from cause
+
+    @charge_card.compensate
+    async def refund() -> None:
+        shop.log.append("refund")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await saga.call(charge_card())
+
+    async with shop.started(flow) as handle:
+        await asyncio.sleep(5)
+        await handle.abort("the customer cancelled")
+        assert isinstance(await shop.end(handle), Compensated)
+
+    assert shop.log == undone

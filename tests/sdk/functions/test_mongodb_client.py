@@ -144,9 +144,9 @@ def test_error_after_which_nothing_is_written_is_a_rejection(write, reply):
     [(insert_many, refused_at(1)), (insert_one, failure(50)), (insert_one, failure(10107))],
     ids=["second document", "time limit", "not primary"],
 )
-def test_error_that_a_correct_program_can_take_for_a_refusal_gets_a_notice(write, reply):
+def test_error_that_a_correct_program_can_take_for_a_refusal_is_unclear(write, reply):
     """For example, a transaction undoes the first document, and pymongo's error does not say whether there was one."""
-    assert outcome_after(write, insert=reply) == "unclear-rejection"
+    assert outcome_after(write, insert=reply) == "unclear"
 
 
 def test_own_subclass_without_details_is_a_rejection():

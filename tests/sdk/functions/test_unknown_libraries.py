@@ -1,15 +1,15 @@
-"""A rejection that wraps the exception of a library that the SDK does not know gets a notice."""
+"""`rejects=` does not apply to the exception of a library that the SDK does not know, unless it names that class."""
 
 import imaplib
+import re
 import socket
 import sys
-from contextlib import suppress
 from decimal import InvalidOperation
 from types import ModuleType
 
 import pytest
 
-from amends import RunningSaga, StepRejected
+from amends import Retry, RunningSaga
 from amends.participant._dispatch.errors.exception_chains import exception_chain
 from tests.sdk.functions.lossy_server import close, serving
 from tests.sdk.functions.lost_requests import PaymentError, outcome_of
@@ -38,35 +38,35 @@ def acme_charge(address):
             raise NoAnswerError
 
 
-@pytest.mark.provokes("unknown-library")
+@pytest.mark.provokes("unclear-rejection")
 @on_virtual_time
-async def test_wrapped_exception_gets_one_notice_with_its_class_and_the_cure():
+async def test_wrapped_exception_is_compensated_and_its_error_names_the_cure():
     shop = Shop()
 
-    @shop.service.step(rejects=PaymentError, compensation=False)
+    @shop.service.step(rejects=PaymentError, retry=Retry(maximum_attempts=1))
     def charge(address: str) -> None:
         try:
             acme_charge(address)
         except Exception as error:
             raise PaymentError from error
 
+    @charge.compensate
+    def refund() -> None:
+        shop.log.append("refund")
+
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        for _ in range(2):
-            with suppress(StepRejected):
-                await saga.call(charge(server.address))
+        await saga.call(charge(server.address))
 
     with serving(b"", close) as server:
-        await shop.run(flow)
+        result = await shop.run(flow)
 
-    (notice,) = shop.rehearsal.notices
-    assert server.charges == 2
-    assert "after acmepay.errors.NoAnswerError" in notice
-    assert "Catch only the library's decline" in notice
-    assert shop.rehearsal.warnings == []
+    assert (server.charges, shop.log) == (1, ["refund"])
+    assert re.search(r"after acmepay.errors.NoAnswerError.*raise Rejected.*charge \(line \d+\)", result.failure.message)
+    assert [notice.code for notice in shop.rehearsal.notices] == ["unclear-rejection"]
 
 
-def test_decline_that_rejects_names_gets_no_notice():
+def test_decline_that_rejects_names_is_a_rejection():
     rejects = (PaymentError, DeclinedError)
     wrapper = PaymentError()
     wrapper.__cause__ = DeclinedError()
@@ -75,7 +75,7 @@ def test_decline_that_rejects_names_gets_no_notice():
     assert outcome_of(wrapper, rejects) == "rejected"
 
 
-def test_base_class_gets_a_notice_only_if_it_is_that_of_an_installed_package(monkeypatch):
+def test_base_class_is_unclear_only_if_it_is_that_of_an_installed_package(monkeypatch):
     module = ModuleType("acmepay.errors")
     monkeypatch.setitem(sys.modules, module.__name__, module)
 
@@ -83,7 +83,7 @@ def test_base_class_gets_a_notice_only_if_it_is_that_of_an_installed_package(mon
     assert outcome_of(NoAnswerError(), AcmeError) == "rejected"
 
     module.__file__ = "/srv/venv/site-packages/acmepay/errors.py"
-    assert outcome_of(NoAnswerError(), AcmeError) == "unknown-library"
+    assert outcome_of(NoAnswerError(), AcmeError) == "unclear"
 
 
 @pytest.mark.parametrize(
@@ -93,16 +93,16 @@ def test_base_class_gets_a_notice_only_if_it_is_that_of_an_installed_package(mon
         (InvalidOperation(), "rejected"),
         (ConnectionRefusedError(), "rejected"),
         (type("SoldOutError", (Exception,), {"__module__": __name__})(), "rejected"),
-        (imaplib.IMAP4.abort(), "unknown-library"),
-        (type("ApiError", (Exception,), {"__module__": "google.genai.errors"})(), "unknown-library"),
-        (EOFError(), "unclear-rejection"),
-        (ConnectionError(), "unclear-rejection"),
-        (PaymentError("no payment", NoAnswerError()), "unknown-library"),
-        (PaymentError("no payment", [ConnectionResetError()]), "unclear-rejection"),
+        (imaplib.IMAP4.abort(), "unclear"),
+        (type("ApiError", (Exception,), {"__module__": "google.genai.errors"})(), "unclear"),
+        (EOFError(), "unclear"),
+        (ConnectionError(), "unclear"),
+        (PaymentError("no payment", NoAnswerError()), "unclear"),
+        (PaymentError("no payment", [ConnectionResetError()]), "unclear"),
     ],
     ids=repr,
 )
-def test_only_a_cause_that_may_be_a_lost_reply_gets_a_notice(error, outcome):
+def test_only_a_cause_that_may_be_a_lost_reply_is_unclear(error, outcome):
     assert outcome_of(error) == outcome
 
 

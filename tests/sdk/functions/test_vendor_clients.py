@@ -11,14 +11,12 @@ import pytest
 import requests
 import stripe
 
-from amends.participant._dispatch.errors.lost_replies import ambiguous_cause
 from tests.sdk.functions.lossy_server import close, serving, status
 from tests.sdk.functions.lost_requests import (
     HTTP_LOSSES,
     PATIENT_S,
     error_after,
     error_of,
-    is_rejection,
     outcome_of,
     vendor_module,
 )
@@ -131,32 +129,31 @@ def test_success_whose_json_is_cut_is_unknown(post):
 
 
 @pytest.mark.parametrize("post", [with_google, with_kubernetes, with_twilio])
-def test_cut_json_without_a_status_gets_a_warning(post):
+def test_cut_json_without_a_status_is_no_rejection(post):
     error = error_after(post, b"HTTP/1.1 201 Created\r\n" + CUT_JSON)
 
-    assert is_rejection(error)
-    assert ambiguous_cause(error) == "a JSONDecodeError"
+    assert outcome_of(error) == "unclear"
 
 
 @pytest.mark.provokes("unclear-rejection")
 @pytest.mark.parametrize("post", [with_azure, with_google, with_kubernetes, with_twilio])
-def test_other_server_error_is_a_rejection_with_a_notice(post):
-    assert outcome_of(error_after(post, status(500))) == "unclear-rejection"
+def test_other_server_error_is_unclear(post):
+    assert outcome_of(error_after(post, status(500))) == "unclear"
 
 
-def test_azure_timeout_before_a_connection_stays_a_rejection():
+def test_azure_timeout_before_a_connection_is_unclear():
     timeout = requests.ConnectTimeout()
     timeout.__context__ = TimeoutError("timed out")
     error = vendor_module("azure.core.exceptions").ServiceRequestError(timeout, error=timeout)
 
-    assert is_rejection(error)
+    assert outcome_of(error) == "unclear"
 
 
-def test_azure_handshake_that_fails_stays_a_rejection():
+def test_azure_handshake_that_fails_is_unclear():
     with serving(status(400), close, read=lambda reader, _: reader.read(1)) as plain_server:
         error = error_of(with_azure, f"https://{plain_server.address}")
 
-    assert is_rejection(error)
+    assert outcome_of(error) == "unclear"
 
 
 def test_refused_grpc_connection_of_google_is_a_rejection():
@@ -186,7 +183,7 @@ def test_damaged_response_of_botocore_is_unknown_if_it_can_follow_a_write(name, 
 
 
 @pytest.mark.parametrize("follows", [False, True], ids=["not followed", "too many"])
-def test_redirect_to_the_result_is_a_rejection_with_a_notice(follows):
+def test_redirect_to_the_result_is_unclear(follows):
     """A server also redirects to its login page in this way."""
 
     def post(url, timeout_s):
@@ -195,4 +192,4 @@ def test_redirect_to_the_result_is_a_rejection_with_a_notice(follows):
 
     error = error_after(post, b"HTTP/1.1 303 See Other\r\nLocation: /charges/1\r\nContent-Length: 0\r\n\r\n")
 
-    assert outcome_of(error) == "unclear-rejection"
+    assert outcome_of(error) == "unclear"

@@ -8,7 +8,7 @@ import pytest
 
 from amends import Committed, RunningSaga
 from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.steps import HTTP_202
+from amends._shared.catalogue.entries.steps import TRAILERS_DROPPED
 from amends.testing import FaultMatrix
 from amends.testing._matrix.report import warning_lines
 from tests.sdk.functions.shop import MINUTE, SECOND, Item, first_of
@@ -53,13 +53,13 @@ async def test_accepting_one_step_leaves_the_others(shop, accept_warnings, accep
 async def test_warning_in_a_handler_is_accepted_at_its_step_or_function(shop, accept_warnings, name, count):
     @shop.service.step
     async def charge(item: Item) -> None:
-        emit(HTTP_202("POST /payments"))
+        emit(TRAILERS_DROPPED("x-debug", limit=100))
 
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
         await saga.pivot("pay", charge(item))
 
-    accept_warnings(f"http-202:{name}")
+    accept_warnings(f"trailers-dropped:{name}")
 
     await shop.run(flow)
 

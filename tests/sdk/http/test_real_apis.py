@@ -71,26 +71,11 @@ def test_listed_status_is_a_success(call, api, direction):
     assert [call(a_step(direction), succeeded={202, 409}).status_code for _ in range(3)] == [202, 409, 200]
 
 
-@pytest.mark.provokes("gone-in-action")
-def test_gone_in_an_action_warns_once(api, caplog):
-    api.script += [reply(200)] * 5
-    call = Caller(False, api.url)
-    call(a_step("action"))
-    for direction in ("compensation", "lookup"):
-        call(a_step(direction), gone=lambda _: True)
-    assert "gone=" not in caplog.text
-    assert [type(call(a_step("action"), gone=lambda _: True)) for _ in range(2)] == [OK, OK]
-    assert caplog.text.count("gone= has no effect") == 1
-
-
-@pytest.mark.provokes("http-202")
-def test_first_202_warns(api, caplog):
+def test_202_is_an_unknown_outcome_that_names_its_cure(api):
     api.script += [reply(202)] * 4
     call = Caller(False, api.url)
     assert [type(call(**options)) for options in ({"succeeded": {202}}, {"polled": True})] == [OK, OK]
-    assert "succeeded={202}" not in caplog.text
     assert all("succeeded={202}" in str(call(a_step(each))) for each in ("action", "compensation"))
-    assert caplog.text.count("succeeded={202}") == 1
 
 
 @pytest.mark.virtual_time

@@ -2,7 +2,12 @@
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
+from functools import partial
+from itertools import repeat
 
 import pytest
 
@@ -97,3 +102,63 @@ async def test_stop_of_one_thread_proves_nothing_about_another(tmp_path, has_slo
 
     assert isinstance(result, Compensated)
     assert result.unproven == has_slow_thread
+
+
+def in_a_task_group(lane):
+    async def run_lane(number):
+        for piece in lane(number):
+            await asyncio.to_thread(piece)
+            current_step().report()
+
+    async def restore(name: str) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(2):
+                tasks.create_task(run_lane(number))
+
+    return restore
+
+
+def in_a_pool_that_is_not_joined(lane):
+    def run_lane(number):
+        for piece in lane(number):
+            piece()
+            current_step().report()
+
+    def restore(name: str) -> None:
+        pool = ThreadPoolExecutor()
+        lanes = [pool.submit(copy_context().run, run_lane, number) for number in range(2)]
+        pool.shutdown(wait=False)
+        lanes[0].result()
+
+    return restore
+
+
+@pytest.mark.parametrize("parallel", [in_a_task_group, in_a_pool_that_is_not_joined])
+async def test_stop_of_parallel_work_waits_for_the_last_piece_of_each_thread(tmp_path, parallel):
+    began = threading.Event()
+    is_aborted = threading.Event()
+    written = []
+
+    def slow_piece():
+        began.set()
+        is_aborted.wait(BOUND_S)
+        time.sleep(1.5)
+        written.append("last piece")
+
+    def lane(number):
+        if number == 0:
+            yield from repeat(partial(time.sleep, 0.01))
+        yield partial(time.sleep, 0.01)
+        yield slow_piece
+
+    hosting, provision = provisioning(parallel(lane), heartbeat_s=2)
+    async with amends.embedded(f"sqlite:///{tmp_path}/sagas.db", services=[hosting], name="hosting") as client:
+        handle = await client.start(provision("db"))
+        assert await asyncio.to_thread(began.wait, BOUND_S)
+        await handle.abort("the customer cancelled")
+        is_aborted.set()
+        result = await handle.wait()
+        assert written == ["last piece"]
+
+    assert isinstance(result, Compensated)
+    assert not result.unproven

@@ -15,6 +15,7 @@ import amends.django
 from amends import (
     Committed,
     Compensated,
+    CompensationFailed,
     DeadLetterNotice,
     DefinitionError,
     Guarantee,
@@ -177,6 +178,37 @@ def test_work_happens_once_and_the_outcome_is_proven(sessions, form, seat, retry
     result = run(main)
     assert (type(result), work(sessions)) == expected
     assert not result.unproven
+
+
+@pytest.mark.parametrize("form", [sync_functions, async_functions, django_functions])
+def test_compensation_that_returns_false_commits_nothing_and_runs_again_once_corrected(sessions, form):
+    async def main():
+        network = Network(replies=["action", "lookup"])
+        async with (
+            declared(form, sessions) as (served, hold),
+            Rehearsal({"t": [served]}, fault=network, allow_failed_runs=True) as rehearsal,
+        ):
+            release = hold.compensation_function
+
+            def refuse(*arguments):
+                return release(*arguments) or False
+
+            async def refuse_on_loop(*arguments):
+                return await release(*arguments) or False
+
+            hold.compensation_function = refuse_on_loop if form is async_functions else refuse
+            sale = Saga("sale", input=Order, timeout=86_400 * SECOND)
+            sale.step("hold", hold(sale.input), retry=ONCE)
+            assert isinstance(await rehearsal.run(sale, Order("A7"), saga_id="s"), CompensationFailed)
+            assert work(sessions) == ["A7"]
+
+            hold.compensation_function = release
+            (letter,) = (await rehearsal.settled("s")).dead_letters
+            await rehearsal.retry(letter.dead_letter_id)
+            await rehearsal.settled("s")
+
+    run(main)
+    assert work(sessions) == ["A7", "-A7"]
 
 
 def test_step_without_a_response_fits_every_kind_of_step(sessions):

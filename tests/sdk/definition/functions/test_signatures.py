@@ -108,7 +108,7 @@ MISTAKES = {
     "would skip its lookup": lambda: service().step(charge, compensation=False).lookup(find),
     "share a name, pass name=": lambda: service().step(charge).service.step(find, name="charge"),
     "invalid step name": lambda: service().step(charge, name="charge card"),
-    "even False would count as undone": lambda: service().step(is_free).compensate(is_free),
+    "a compensation cannot refuse": lambda: service().step(is_free).compensate(is_free),
     "pass a name and then": lambda: Saga("signatures", input=Stay).step(service().step(book)(Stay("Oslo"))),
     # Type checkers cannot see these mistakes in a step with one payload class.
     "ignores_unknown has the wrong type": lambda: service().step(book).compensate(ignores_unknown),
@@ -214,7 +214,7 @@ def test_former_caller_of_a_step_is_told_that_nothing_ran():
         bool(step("visa"))
 
 
-@pytest.mark.provokes("unused-step-call")
+@pytest.mark.provokes("step-not-run")
 def test_former_caller_of_a_step_that_takes_a_class_gets_a_notice(caplog):
     @service().step
     def book(stay: Stay) -> Booking:

@@ -7,7 +7,18 @@ from functools import partial
 import httpx
 import pytest
 
-from amends import Committed, Compensated, Rejected, RunningSaga, Saga, Service, StepFailed, current_step, not_
+from amends import (
+    Committed,
+    Compensated,
+    CompensationFailed,
+    Rejected,
+    RunningSaga,
+    Saga,
+    Service,
+    StepFailed,
+    current_step,
+    not_,
+)
 from amends.http import send
 from tests.sdk.testing.half_done.rehearsals import HEARTBEAT, HOURS, pieces, result_of, started
 from tests.support.virtual_time import on_virtual_time
@@ -236,9 +247,8 @@ async def test_response_that_matches_rejected_if_after_a_checkpoint_is_a_clean_r
     assert studio.undo_count == 1
 
 
-@pytest.mark.provokes("checkpoint-of-other-call")
 @on_virtual_time
-async def test_compensation_and_lookup_that_read_the_checkpoint_get_none_and_a_notice():
+async def test_compensation_and_lookup_that_read_the_checkpoint_fail():
     service = Service("half_done.Copy", barrier=False)
     checkpoints = []
 
@@ -260,9 +270,9 @@ async def test_compensation_and_lookup_that_read_the_checkpoint_get_none_and_a_n
     async def migrate(saga: RunningSaga) -> None:
         await saga.call(copy())
 
-    async with started(service, migrate()) as (rehearsal, handle):
-        await handle.wait()
+    async with started(service, migrate(), allow_failed_runs=True) as (rehearsal, handle):
+        saga = await rehearsal.settled(handle.saga_id)
 
-    assert checkpoints == [None, None]
-    assert [notice.code for notice in rehearsal.notices] == ["checkpoint-of-other-call"]
-    assert "the lookup of step copy reads last_checkpoint()" in rehearsal.notices[0]
+    assert checkpoints == []
+    assert isinstance(handle.end(saga), CompensationFailed)
+    assert any("the compensation of step copy reads last_checkpoint()" in call.last_error for call in saga.intents)

@@ -76,10 +76,10 @@ def test_report_links_the_broken_rule(stock, case, advice):
 
 
 @pytest.mark.invariant("S4")
-def test_compensation_that_ignores_its_lost_response_is_unproven():
+def test_compensation_that_ignores_its_lost_response_is_parked():
     result = run_case(sale_by_id, ReleasesById(), "action/reply-always-lost")
 
-    assert result.end.endswith(", unproven")
+    assert "the compensation got no hold_id" in result.end
     assert not result.consistent
     assert "Barrier protocol > A lost response" in result.report()
 

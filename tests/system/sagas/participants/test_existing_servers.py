@@ -6,7 +6,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from amends import Committed, Compensated, Saga, barrier, method
+from amends import Committed, Compensated, CompensationFailed, Saga, barrier, method
 from tests.support.participant.serving import as_step
 from tests.support.scenarios.shared import on_module_loop
 from tests.system.sagas.participants.existing_servers import (
@@ -56,7 +56,7 @@ async def test_lost_response_is_recovered_although_an_interceptor_sets_trailers(
     assert isinstance(end, Compensated)
     assert not end.unproven
     assert seats.released == ["hold-1"]
-    assert skipped.unproven
+    assert isinstance(skipped, CompensationFailed)
 
 
 @on_each_server

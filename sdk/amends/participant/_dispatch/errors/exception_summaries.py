@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import traceback
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
+from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
@@ -36,6 +38,14 @@ def origin_text(error: BaseException) -> str:
     text = "" if isinstance(error, OutcomeUnknownError) else _cause_text(error)
     frames = _frames(error)
     return f"{text} in {_place(frames[0])}" if frames else text
+
+
+def place_of(function: Any) -> str:
+    """Return a function's name and line, such as "shop.billing.refund (line 42)". A test's mock has only a type."""
+    original = inspect.unwrap(function)
+    if not (inspect.isfunction(original) or inspect.ismethod(original)):
+        return type(original).__name__
+    return f"{original.__module__}.{original.__name__} (line {original.__code__.co_firstlineno})"
 
 
 def details_text(error: BaseException, request: Message | None = None) -> str:

@@ -1,7 +1,7 @@
 """The table of the client libraries that the SDK knows, with what each of their exceptions says about a request.
 
 A library whose class is the same for a refused connection and for a broken one tells them apart only in its message.
-If a later version changes that message, neither pattern matches, so the step keeps its rejection and gets a notice.
+If a later version changes that message, neither pattern matches, so the outcome is unknown, with a notice.
 """
 
 from __future__ import annotations
@@ -39,15 +39,13 @@ class _Rule:
     """Reads the HTTP status."""
     is_unreadable: bool = False
     """The body could not be parsed. If its status is a success, the work is done."""
-    is_5xx_a_mistake: bool = False
-    """A rejection after a server error fails a rehearsal. Other libraries get a notice."""
 
 
 _LOST = _Rule(lost=_ALWAYS)
 _REFUSED = _Rule()
 _UNCLEAR = _Rule(refused=_NEVER)
 _STATUS = _Rule(status=attrgetter("status"))
-_RESPONSE = _Rule(status=attrgetter("response.status_code"), is_5xx_a_mistake=True)
+_RESPONSE = _Rule(status=attrgetter("response.status_code"))
 # PgBouncer gives all its errors one SQLSTATE. It writes "query_timeout" for a query that it has not passed on.
 _PGBOUNCER = _Rule(lost="(FATAL: +)?(server conn crashed|query timeout)", refused=_NEVER)
 _LIBPQ = _Rule(
@@ -80,8 +78,8 @@ _RULES = {
     "aiohttp.ClientPayloadError": _LOST,
     "aiohttp.ServerConnectionError": _LOST,
     "aiohttp.http.HttpProcessingError": _LOST,  # aiohttp reports a malformed response as a 400 with this cause.
-    "aiohttp.ContentTypeError": _Rule(status=attrgetter("status"), is_unreadable=True, is_5xx_a_mistake=True),
-    "aiohttp.ClientResponseError": _Rule(status=attrgetter("status"), is_5xx_a_mistake=True),
+    "aiohttp.ContentTypeError": _Rule(status=attrgetter("status"), is_unreadable=True),
+    "aiohttp.ClientResponseError": _STATUS,
     "asyncio.IncompleteReadError": _LOST,
     "asyncpg.ConnectionDoesNotExistError": _LOST,
     "asyncpg.PostgresConnectionError": _UNCLEAR,
@@ -90,9 +88,7 @@ _RULES = {
     "azure.core.exceptions.HttpResponseError": _Rule(status=attrgetter("status_code")),
     "botocore.exceptions.ChecksumError": _LOST,
     "botocore.exceptions.IncompleteReadError": _LOST,
-    "botocore.exceptions.ClientError": _Rule(
-        status=lambda error: error.response["ResponseMetadata"]["HTTPStatusCode"], is_5xx_a_mistake=True
-    ),
+    "botocore.exceptions.ClientError": _Rule(status=lambda error: error.response["ResponseMetadata"]["HTTPStatusCode"]),
     "botocore.parsers.ResponseParserError": _UNCLEAR,  # It has no status.
     "google.api_core.exceptions.GoogleAPICallError": _Rule(status=attrgetter("code")),
     "google.protobuf.json_format.ParseError": _UNCLEAR,  # An argument is invalid, or a response was cut off.
@@ -134,10 +130,10 @@ _RULES = {
     "smtplib.SMTPServerDisconnected": _Rule(lost="Connection unexpectedly closed", refused="please run connect"),
     "ssl.SSLCertVerificationError": _REFUSED,
     "ssl.SSLError": _LOST,
-    "stripe.APIError": _Rule(status=attrgetter("http_status"), is_unreadable=True, is_5xx_a_mistake=True),
-    "stripe.StripeError": _Rule(status=attrgetter("http_status"), is_5xx_a_mistake=True),
+    "stripe.APIError": _Rule(status=attrgetter("http_status"), is_unreadable=True),
+    "stripe.StripeError": _Rule(status=attrgetter("http_status")),
     "twilio.base.exceptions.TwilioException": _STATUS,
-    "urllib.error.HTTPError": _Rule(status=attrgetter("status"), is_5xx_a_mistake=True),
+    "urllib.error.HTTPError": _STATUS,
     # Most HTTP clients, such as requests, botocore and kubernetes, have the exceptions of urllib3 as their causes.
     "urllib3.exceptions.DecodeError": _LOST,
     "urllib3.exceptions.ProtocolError": _LOST,
@@ -184,10 +180,6 @@ def is_lost_reply(error: BaseException) -> bool:
 def is_unclear(error: BaseException) -> bool:
     """Return whether the library does not say that the request was refused."""
     return not re.match(_rule_for(error).refused, exception_message(error)) or mongodb_errors.is_partial_write(error)
-
-
-def is_5xx_a_mistake(error: BaseException) -> bool:
-    return _rule_for(error).is_5xx_a_mistake
 
 
 def http_status(error: BaseException) -> int:

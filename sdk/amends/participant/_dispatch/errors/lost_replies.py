@@ -13,7 +13,6 @@ from typing import Any
 
 from amends._client.rpc.transport import NOT_CONNECTED
 from amends._definition.decorators.step_declarations import LOST_REPLY_ERRORS
-from amends._shared.tracing import exception_message
 from amends._support.optional_classes import is_any_of
 from amends.participant._dispatch.errors import known_libraries
 from amends.participant._dispatch.errors.exception_chains import exception_chain, held_exceptions
@@ -33,46 +32,40 @@ def follows_lost_reply(error: BaseException) -> bool:
         return True
     if any(map(_is_transport_error, chain)):
         return True
-
-    # The status comes first, because a decline needs no readable body.
-    if statuses := http_statuses(chain):
-        return any(status in _GATEWAY_STATUSES for status in statuses)
-
-    # A JSONDecodeError has no status. After a 402, `except ValueError: raise Declined(response.text)` has only met it
-    # on the way. A wrapper of a truncated response names it with `from`, or quotes it.
-    causes = {id(link.__cause__) for link in chain}
-    message = exception_message(error)
-    unparsed = (link for link in chain if is_any_of(link, "requests.JSONDecodeError"))
-    return any(id(link) in causes or exception_message(link) in message for link in unparsed)
+    return any(status in _GATEWAY_STATUSES for status in http_statuses(chain))
 
 
-def ambiguous_cause(error: BaseException) -> str | None:
-    """Name a cause that is a refusal in some programs, and a lost reply in others. It counts as a mistake."""
+def lost_reply_behind(error: BaseException) -> str | None:
+    """Name a library's exception that says that a request was sent and got no answer.
+
+    A plain `TimeoutError` does not count, because it may be that of a connection attempt or of a lock.
+    """
     chain = exception_chain(error)
-    if statuses := http_statuses(filter(known_libraries.is_5xx_a_mistake, chain)):
-        return f"HTTP status {max(statuses)}" if max(statuses) >= HTTPStatus.INTERNAL_SERVER_ERROR else None
-    if "RESOURCE_EXHAUSTED" in map(_grpc_code, chain):  # A quota is spent, or the response was too large.
-        return "gRPC status RESOURCE_EXHAUSTED"
-    if http_statuses(chain):
+    if any(isinstance(link, OutcomeUnknownError) for link in chain):  # `amends.http` judges its own requests.
         return None
-    if any(is_any_of(link, "json.JSONDecodeError", "requests.JSONDecodeError") for link in chain):
-        return "a JSONDecodeError"  # An argument is invalid, or a response was cut off.
-    return None
+    lost = (link for link in chain if isinstance(link, ConnectionResetError) or _is_transport_error(link))
+    return next(map(_class_name, lost), None)
 
 
 def unclear_cause(error: BaseException) -> str | None:
-    """Name any other exception of a known library that does not prove a refusal. It gets a notice."""
+    """Name an exception of a known library that is a refusal in some programs, and a lost reply in others."""
     for link in held_exceptions(error):
         # Google's clients report a gRPC connection that never opened as a 503.
         status = 0 if _grpc_code(link.__cause__) else known_libraries.http_status(link)
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.SEE_OTHER:
             return f"HTTP status {status}"
+        if _grpc_code(link) == "RESOURCE_EXHAUSTED":  # A quota is spent, or the response was too large.
+            return "gRPC status RESOURCE_EXHAUSTED"
 
         # A lost reply gets this far only if it is no cause, as in `raise Failed(last_error)` after a loop.
         is_socket_error = type(link) in _SOCKET_ERRORS
         if is_socket_error or _is_transport_error(link) or known_libraries.is_unclear(link):
             return _class_name(link)
-    return None
+
+    # An argument is invalid, or a response was cut off. A decline that has a status needs no readable body.
+    chain = exception_chain(error)
+    is_unparsed = any(is_any_of(link, "json.JSONDecodeError", "requests.JSONDecodeError") for link in chain)
+    return "a JSONDecodeError" if is_unparsed and not http_statuses(chain) else None
 
 
 def unknown_library_error(error: BaseException, rejects: Collection[type], step_module: str) -> str | None:
@@ -83,7 +76,7 @@ def unknown_library_error(error: BaseException, rejects: Collection[type], step_
     for link in held_exceptions(error):
         is_own = known_libraries.package_of(type(link).__module__) in own_packages
         if not (is_own or type(link) in rejects or known_libraries.is_known(link)):
-            return _class_name(link)
+            return f"{_class_name(link)}, which is from an unknown library and is not named in rejects="
     return None
 
 

@@ -114,6 +114,7 @@ class StepInterceptor(grpc.aio.ServerInterceptor):
         threads: int = 16,
         exception_details: ExceptionDetails | None = None,
     ) -> None:
+        arguments.refuse_flask_context(participant)
         threads = arguments.integer("threads", threads, 1)
         self._in_flight = CallsInFlight()
         self._calls = StepCalls(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -104,3 +105,6 @@ class _BlockingExecutor(Executor):
 
     async def wait(self, other: Future[None], step: StepContext) -> None:
         wait_in_thread(other, step)
+
+    async def sleep(self, duration_s: float) -> None:
+        time.sleep(duration_s)  # noqa: ASYNC251 - this thread has no event loop

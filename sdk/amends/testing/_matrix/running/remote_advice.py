@@ -29,8 +29,8 @@ _LOST_RESPONSE_RULE = '"Barrier protocol > A lost response" in the amends manual
 
 IGNORED_LOST_RESPONSE = (
     "{method} got the header amends-lacks-response, so the fields that come from the action's response were empty. It "
-    "answered a plain OK, although the action had succeeded. Return the stored response instead, or find the work by "
-    f"amends-action-key alone. See {_LOST_RESPONSE_RULE}"
+    "answered a plain OK, which proves no undo. Return the stored response, send amends-row-checked if there is none, "
+    f"or find the work by amends-action-key alone. See {_LOST_RESPONSE_RULE}"
 )
 FAILED_UNDO = (
     "{method} failed for the key {key}. A compensation must answer OK, also if it is repeated or has nothing to undo. "
@@ -110,7 +110,7 @@ def _advice_for(call: RemoteCall, earlier: Sequence[RemoteCall]) -> str | None:
         return REJECTED if call.code in REFUSAL_CODES and not earlier else None
 
     is_unconfirmed = headers.LACKS_RESPONSE in call.headers and headers.ROW_CHECKED not in dict(call.trailers)
-    if is_unconfirmed and ACTION in succeeded and _has_succeeded(call):
+    if is_unconfirmed and _has_succeeded(call):
         return IGNORED_LOST_RESPONSE
     if call.code not in (StatusCode.OK, StatusCode.NOT_FOUND):
         return FAILED_UNDO
