@@ -1,13 +1,14 @@
 """Steps that log their effects, and a harness that serves them beside a test's saga functions."""
 
 import asyncio
-from contextlib import asynccontextmanager
+import re
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
-from amends import Rejected, Retry, Service, TryLater
-from amends.testing import Rehearsal
+from amends import Committed, Rejected, Retry, Service, TryLater
+from amends.testing import OperatorRequiredError, Rehearsal
 
 SECOND = timedelta(seconds=1)
 MINUTE = timedelta(minutes=1)
@@ -85,6 +86,19 @@ class Shop:
             (letter,) = (await handle.get()).dead_letters
         assert not any(entry.startswith("undo") for entry in self.log)
         return letter
+
+    async def fault(self, function):
+        """Return the code of the fault that parks a function, or None if its saga commits."""
+        async with self.started(function) as handle:
+            with suppress(OperatorRequiredError):
+                assert isinstance(await self.end(handle), Committed)
+                return None
+            return fault_code((await handle.get()).dead_letters[-1])
+
+
+def fault_code(letter):
+    assert letter.error_reason == "FUNCTION_FAULT", letter
+    return re.search(r"\[([a-z-]+)]$", letter.last_error)[1]
 
 
 def now_s():

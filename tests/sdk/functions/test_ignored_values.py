@@ -96,24 +96,43 @@ async def test_failed_step_excuses_only_the_calls_that_it_interrupts(shop, drops
                 shop.do("refund")
             raise
 
-    assert isinstance(await shop.run(book), Compensated)
-    assert any("never ran a call" in text for text in shop.rehearsal.warnings) == drops_refund
+    if drops_refund:
+        assert await shop.fault(book) == "dropped-call"
+    else:
+        assert isinstance(await shop.run(book), Compensated)
 
 
-@pytest.mark.provokes("false-result-compensated")
+@pytest.mark.parametrize("refusal", [False, None])
+@pytest.mark.parametrize("sees_result", [False, True])
 @on_virtual_time
-async def test_false_result_that_another_step_undoes_warns(shop):
+async def test_compensation_must_see_a_result_that_may_be_a_refusal(shop, refusal, sees_result):
     @shop.service.step
-    def reserve() -> bool:
+    def take() -> bool:
         return False
+
+    @shop.service.step
+    def withdraw() -> str | None:
+        return None
+
+    @shop.service.step
+    def put_back(was_taken: bool | None) -> None:
+        shop.log.append(was_taken)
+
+    @shop.service.step
+    def refund(receipt: str | None) -> None:
+        shop.log.append(receipt)
+
+    step, undo = (take, put_back) if refusal is False else (withdraw, refund)
 
     @shop.saga()
     async def buy(saga: RunningSaga, item: Item) -> None:
-        if not await saga.call(reserve(), compensation=shop.do("release")):
+        compensation = (lambda result: undo(result)) if sees_result else shop.do("release")  # noqa: PLW0108 - a step itself would get the request
+        if not await saga.call(step(), compensation=compensation):
             raise Rejected("the item is sold out")
 
-    assert isinstance(await shop.run(buy), Compensated)
-
-    (warning,) = shop.rehearsal.warnings
-    assert "rolled back after step 'reserve' returned False" in warning
-    assert shop.log == ["release"]
+    if sees_result:
+        assert isinstance(await shop.run(buy), Compensated)
+        assert shop.log == [refusal]
+    else:
+        assert await shop.fault(buy) == "false-result-compensated"
+        assert shop.log == []

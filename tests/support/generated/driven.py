@@ -4,7 +4,7 @@ import asyncio
 import types
 from contextlib import nullcontext, suppress
 
-from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, StepRejected
+from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, StepFailed
 from tests.support.generated import options
 from tests.support.generated.options import given, seconds
 from tests.support.generated.participants import Undo, Work, send_refused_request
@@ -94,7 +94,7 @@ class Program:
         try:
             async with saga:
                 await self._steps(saga)
-        except* (SagaCompensated, SagaCompensationFailed, StepRejected, ProgramError):
+        except* (SagaCompensated, SagaCompensationFailed, StepFailed, ProgramError):
             pass  # `outcome` and `rejections` hold what they say
         except* (AmendsError, TimeoutError) as errors:
             if not self._is_dead:
@@ -157,7 +157,7 @@ class Program:
                         return await perform(saga, step)
             if step.caller != "abandons":
                 await perform(saga, step)
-        except StepRejected:
+        except StepFailed:
             self._evidence.rejections.add(step.name)
             if not step.optional:
                 raise

@@ -113,7 +113,7 @@ class Evidence:
         purged_s: When the client saw that retention had purged the saga, and repeated its start.
         responses: (step, ticket) for each response that a client got.
         ignored_counts: (step, count) for each open wait that a sender read after its signal was ignored.
-        rejections: The steps for which a client got `StepRejected`.
+        rejections: The steps for which a client got `StepFailed`.
         attempted: The steps that any run began to request.
         requested: The steps that each run waited for or kept, by run number.
         committers: The runs that went on to commit.

@@ -9,7 +9,7 @@ Three rules add to those of `tests.support.generated.functions.oracle`:
 The functions are async or blocking. They have loops, branches, `gather`, `try`, pivots, sleeps, signals with and
 without event ids, questions, and waits that race steps or other waits. They call each other and declared sagas, and
 declared sagas call them. They meet operator commands, aborts during pivots, holds, restores, retention, locks, reruns,
-bugs and code edits.
+bugs and code edits. One in five has a fault, such as a dropped call, and must not commit until its code is fixed.
 
 Some functions listen for a cancellation, which the client sends during a step before, at or after the point of no
 return. The oracle fails if a function passes that point after the cancellation was acknowledged, or if a late

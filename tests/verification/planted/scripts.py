@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from amends import SagaCompensated, StepRejected
+from amends import SagaCompensated, StepFailed
 from amends.testing import Answer, NoFault, OperatorRequiredError, Outcome, Rehearsal, run
 from amends.v1 import saga_pb2
 
@@ -54,7 +54,7 @@ class Sale:
             saga_id = self.saga_id
             if hasattr(world, "program"):
                 for _ in range(self.program_runs):
-                    with suppress(SagaCompensated, StepRejected):
+                    with suppress(SagaCompensated, StepFailed):
                         chosen_id = await world.program(rehearsal.client, self.saga_id, self.order or world.order)
                         saga_id = chosen_id or saga_id
             else:

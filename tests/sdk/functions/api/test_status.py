@@ -202,9 +202,8 @@ async def test_status_at_the_limit_is_whole(shop):
         assert await handle.status(Phase) == SagaStatus("running", largest)
 
 
-@pytest.mark.provokes("status-cut")
 @on_virtual_time
-async def test_cut_text_is_logged_once_and_is_no_mistake(shop, caplog):
+async def test_long_text_is_cut_between_two_characters(shop):
     async with shop.started(waiting_with(shop, "é" * 129, "x" * 257)) as handle:
         await at(30)
         status = await handle.status()
@@ -212,7 +211,6 @@ async def test_cut_text_is_logged_once_and_is_no_mistake(shop, caplog):
         await at(60)
 
     assert status.value == "é" * 128
-    assert caplog.text.count("[status-cut]") == 1
     assert not shop.rehearsal.warnings
 
 

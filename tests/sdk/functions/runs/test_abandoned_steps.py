@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from amends import Committed, Retry, RunningSaga, StepFailed, StepGivenUp, SyncRunningSaga, embedded
+from amends import Committed, Retry, RunningSaga, StepFailed, StepGivenUp, SyncRunningSaga
 from amends.testing import OperatorRequiredError
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -37,29 +37,15 @@ def race(shop, first, *, begin="pivot", method="call", patience=20 * SECOND, **o
 # Cancelled steps
 
 
-@either_side
-@pytest.mark.parametrize("method", ["call", "try_call"])
+@pytest.mark.parametrize(("begin", "method"), [("call", "call"), ("call", "try_call"), ("pivot", "try_call")])
 @pytest.mark.parametrize(
     ("patience_s", "attempt_s"), [(0, 0), (2, 0), (20, 0), (20, 60)], ids=["unsent", "live", "replayed", "in-flight"]
 )
 @on_virtual_time
 async def test_cancelled_call_to_a_provider_that_is_down_is_withdrawn(shop, begin, method, patience_s, attempt_s):
     first = shop.down_until(600, "first", attempt_s)
-    warnings = await commit(shop, race(shop, first, begin=begin, method=method, patience=patience_s * SECOND))
-
-    must_succeed = begin == "pivot" and method == "call"
-    assert ["'first', which was withdrawn" in warning for warning in warnings] == [True] * must_succeed
+    assert await commit(shop, race(shop, first, begin=begin, method=method, patience=patience_s * SECOND)) == []
     assert shop.log == ["begin", "second"]
-
-
-@pytest.mark.parametrize("refusal_count", [1, 10], ids=["parked", "retried"])
-@on_virtual_time
-async def test_cancelled_call_that_was_declined_needs_no_operator(shop, refusal_count):
-    flow = race(shop, shop.do("first", is_refused=True), retry=Retry(maximum_refusal_count=refusal_count))
-    async with shop.started(flow) as handle:
-        await at(60)
-        assert not (await handle.get()).attention_required
-        assert isinstance(await shop.end(handle), Committed)
 
 
 @on_virtual_time
@@ -67,7 +53,7 @@ async def test_cancelled_call_is_not_sent_after_its_hold(shop):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
         await saga.pivot("begin", shop.do("begin", 2))
-        await first_of(saga.call("first", shop.do("first")), saga.sleep("patience", SECOND))
+        await first_of(saga.try_call("first", shop.do("first")), saga.sleep("patience", SECOND))
         await saga.call("second", shop.do("second"))
 
     hold = {"scope": Hold.SCOPE_EVERYTHING, "reason": "test"}
@@ -89,10 +75,9 @@ async def test_cancelled_retriable_step_outlasts_an_outage(shop):
     assert shop.log == ["begin", "second", "first"]
 
 
-@pytest.mark.provokes("cancelled-effect")
-@pytest.mark.parametrize("form", ["slow", "crashed", "child"])
+@pytest.mark.parametrize("form", ["slow", "down", "crashed", "child"])
 @on_virtual_time
-async def test_cancelled_call_that_takes_effect_past_the_pivot_warns(shop, form):
+async def test_cancelled_call_past_the_pivot_stops_its_fallback(shop, form):
     @shop.service.step
     async def crash(item: Item) -> None:
         if now_s() < 60:
@@ -102,9 +87,9 @@ async def test_cancelled_call_that_takes_effect_past_the_pivot_warns(shop, form)
     async def child(saga: RunningSaga, item: Item) -> None:
         await saga.sleep("work", MINUTE)
 
-    first = {"crashed": crash(Item()), "child": child(Item())}.get(form, shop.do("first", 60))
-    (warning,) = await commit(shop, race(shop, first))
-    assert "cancelled step 'first', which still took effect" in warning
+    calls = {"down": shop.down_until(600, "first"), "crashed": crash(Item()), "child": child(Item())}
+    assert await shop.fault(race(shop, calls.get(form, shop.do("first", 60)))) == "cancelled-effect"
+    assert "second" not in shop.log
 
 
 @pytest.mark.parametrize("patience_s", [2, 20], ids=["live", "replayed"])
@@ -189,10 +174,10 @@ async def test_task_group_is_compensated_while_another_branch_calls(shop, begin,
 @pytest.mark.parametrize("last", ["pivot", "retriable", "call"])
 @pytest.mark.parametrize(
     "reader",
-    [pytest.param("none", marks=pytest.mark.provokes("unread-failure")), "wait", "await", "exception", "gather"],
+    ["none", "wait", "await", "exception", "gather"],
 )
 @on_virtual_time
-async def test_failure_that_nobody_reads_warns(shop, last, reader):
+async def test_failure_that_nobody_reads_stops_the_saga(shop, last, reader):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
         task = asyncio.create_task(saga.call("seat", shop.do("seat", is_refused=True)))
@@ -209,8 +194,9 @@ async def test_failure_that_nobody_reads_warns(shop, last, reader):
                 await asyncio.gather(task, return_exceptions=True)
         await getattr(saga, last)("pay", shop.do("pay"))
 
-    found = ["without reading the failure of step 'seat'" in warning for warning in await commit(shop, flow)]
-    assert found == ([True] if reader in ("none", "wait") else [])
+    is_unread = reader in ("none", "wait")
+    assert await shop.fault(flow) == ("unread-failure" if is_unread else None)
+    assert ("pay" in shop.log) == (last == "call" or not is_unread)
 
 
 @pytest.mark.parametrize("is_read", [False, True])
@@ -225,7 +211,7 @@ async def test_failure_of_a_try_call_may_be_read_after_the_pivot(shop, is_read):
             with suppress(StepFailed):
                 await gift
 
-    assert len(await commit(shop, flow)) == (0 if is_read else 1)
+    assert await shop.fault(flow) == (None if is_read else "unread-failure")
 
 
 @either_side
@@ -242,7 +228,7 @@ async def test_reminder_task_that_has_ended_gets_no_warning(shop, begin):
 
 
 async def forget(step, rival):
-    _task = asyncio.create_task(step)  # noqa: RUF006 - the mistake under test
+    _task = asyncio.create_task(step)  # noqa: RUF006 - nothing is meant to await it
     await rival
 
 
@@ -294,11 +280,11 @@ async def collect(*steps):
 
 @pytest.mark.version_matrix
 @pytest.mark.parametrize(
-    ("combine", "takes_s", "is_refused", "warns"),
+    ("combine", "takes_s", "is_refused", "is_fault"),
     [
-        (forget, 0, False, True),
-        (forget, 60, False, True),
-        (forget_parent, 0, False, True),
+        (forget, 0, False, False),
+        (forget, 60, False, False),
+        (forget_parent, 0, False, False),
         (leave_loser, 60, False, True),
         (shield, 60, False, True),
         (asyncio.gather, 0, True, True),
@@ -314,28 +300,14 @@ async def collect(*steps):
     ],
 )
 @on_virtual_time
-async def test_effect_that_nobody_reads_warns(shop, combine, takes_s, is_refused, warns):
+async def test_discarded_effect_stops_the_commit(shop, combine, takes_s, is_refused, is_fault):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
         rival = saga.call("rival", shop.do("rival", 1, is_refused=is_refused))
         with suppress(StepFailed, ExceptionGroup):
             await combine(saga.call("pay", shop.do("pay", takes_s)), rival)
 
-    found = ["never read the outcome of step 'pay'" in warning for warning in await commit(shop, flow)]
-    assert found == [True] * warns
-
-
-@pytest.mark.provokes("unread-effect")
-async def test_worker_logs_each_saga_with_an_unread_effect(shop, tmp_path, caplog):
-    @shop.saga()
-    async def flow(saga: RunningSaga, item: Item) -> None:
-        await forget(saga.call("pay", shop.do("pay")), saga.call("pack", shop.do("pack")))
-
-    async with embedded(f"sqlite:///{tmp_path}/sagas.db", services=[shop.service], name="shop") as client:
-        for saga_id in "ab":
-            await (await client.start(flow, Item(), saga_id=saga_id)).wait()
-
-    assert [message[-8:] for message in caplog.messages if "never read" in message] == ["(saga a)", "(saga b)"]
+    assert await shop.fault(flow) == ("unread-effect" if is_fault else None)
 
 
 # Optional steps
@@ -372,7 +344,6 @@ async def test_cancelled_reminder_does_not_block_the_pivot(shop, method):
         await first_of(getattr(saga, method)("remind", reminder, compensation=False), saga.sleep("approval", SECOND))
         await saga.pivot("pay", shop.do("pay"))
 
-    found = ["'remind', which was withdrawn" in warning for warning in await commit(shop, flow)]
-    assert found == ([True] if method == "call" else [])
+    assert await commit(shop, flow) == []
     assert shop.log == ["pay"]
     assert now_s() < 10

@@ -1,7 +1,6 @@
 """Parallel steps, races, and tasks that await something other than a step."""
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 
@@ -144,9 +143,8 @@ async def test_rejection_in_a_task_group_undoes_the_others_and_sends_no_pivot(sh
 async def test_cancelled_step_stops_the_pivot_only_if_it_had_an_effect(shop, step):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(1):
-                await saga.call("a", shop.do("a", 2, is_refused=step == "rejected"), read_only=step == "read_only")
+        call = saga.call("a", shop.do("a", 2, is_refused=step == "rejected"), read_only=step == "read_only")
+        await first_of(call, saga.sleep("patience", MINUTE / 60))
         await saga.pivot("pay", shop.do("pay"))
 
     if step == "effect":
@@ -164,7 +162,7 @@ async def test_return_waits_for_steps_and_cancels_other_tasks(shop):
     async def flow(saga: RunningSaga, item: Item) -> None:
         tasks.append(asyncio.create_task(saga.call("a", shop.do("a", 1))))
         tasks.append(asyncio.create_task(saga.wait_for("go", Event)))
-        tasks.append(asyncio.create_task(asyncio.sleep(3600)))
+        tasks.append(asyncio.create_task(asyncio.Event().wait()))
 
     assert isinstance(await shop.run(flow), Committed)
     assert [task.cancelled() for task in tasks] == [False, True, True]

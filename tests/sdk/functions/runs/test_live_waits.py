@@ -536,7 +536,7 @@ async def test_short_asyncio_sleep_beside_a_listener_goes_on(shop, in_branch):
 @pytest.mark.parametrize("seconds", [3, 60])
 @pytest.mark.parametrize("place", ["body", "branch", "beside-step"])
 @on_virtual_time
-async def test_asyncio_timeout_does_not_fire_around_a_wait(shop, place, seconds):
+async def test_asyncio_timeout_around_a_wait_is_a_fault(shop, place, seconds):
     async def pause(saga):
         try:
             async with asyncio.timeout(0.5):
@@ -555,17 +555,13 @@ async def test_asyncio_timeout_does_not_fire_around_a_wait(shop, place, seconds)
             await asyncio.gather(pause(saga), saga.call("pack", shop.do("pack", 2)))
         await saga.sleep("rest", MINUTE)
 
-    assert isinstance(await shop.run(flow), Committed)
+    assert await shop.fault(flow) == "asyncio-timer"
     assert "late" not in shop.log
-    assert now_s() >= seconds + 60
-    (warning,) = shop.rehearsal.warnings
-    assert "asyncio timer" in warning
 
 
-@pytest.mark.provokes("asyncio-timer")
 @pytest.mark.parametrize("timer", ["timeout", "wait_for", "wait", "sleep", "call_later"])
 @on_virtual_time
-async def test_rehearsal_warns_of_an_asyncio_timer_that_ends_with_its_run(shop, timer):
+async def test_rehearsal_finds_an_asyncio_timer_that_ends_with_its_run(shop, timer):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
         offer = asyncio.create_task(saga.wait_for("stop", Event))
@@ -583,6 +579,4 @@ async def test_rehearsal_warns_of_an_asyncio_timer_that_ends_with_its_run(shop, 
                 asyncio.get_running_loop().call_later(300, offer.cancel)
                 await offer
 
-    await run_with_stop(shop, flow, 900)
-    (warning,) = shop.rehearsal.warnings
-    assert "asyncio timer, such as asyncio.timeout(), while it awaited step 'stop-1'" in warning
+    assert await shop.fault(flow) == "asyncio-timer"

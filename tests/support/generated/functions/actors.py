@@ -296,7 +296,7 @@ class Family:
 
     async def _settle_launch(self, letter, record):
         """Fix the code and retry. Supply the output if that did not help, or if this operator works by hand."""
-        is_bug = letter.error_reason in ("FUNCTION_RAISED", "HISTORY_MISMATCH")
+        is_bug = letter.error_reason in ("FUNCTION_FAULT", "FUNCTION_RAISED", "HISTORY_MISMATCH")
         if is_bug and ("fix" in record.events or self.case.operator == "by_hand"):
             record.events.add("resolve_launch")
             await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED, Result(OPERATOR_OUTPUT))
@@ -371,6 +371,7 @@ def count_functions(families, rows):
         counts["parents"] += any(intent.child_saga_id for intent in saga.intents)
         counts["lock_waiters"] += saga.lock_time.ToMicroseconds() > saga.create_time.ToMicroseconds()
         counts["mismatches"] += "HISTORY_MISMATCH" in record.run_errors
+        counts["faults"] += "FUNCTION_FAULT" in record.run_errors
         counts["silent_runs"] += "FUNCTION_SILENT" in record.run_errors
         counts["abort_in_pivot"] += record.steps_at_abort is not None
         counts["cancelled"] += saga.failure.reason == "ORDER_CANCELLED"

@@ -78,6 +78,17 @@ class FunctionDice(Dice):
         program = Program(body, self.choice(DEFINITIONS))
         return Case(name, program, operator=self.choice(("retry", "force", "by_hand")))
 
+    def with_mistake(self, case):
+        """Add a fault at the start of the function or, if it must follow the point of no return, at the end."""
+        program = case.program
+        is_async = program.definition != "blocking"
+        is_final = any(isinstance(each, Call) and each.form in ("pivot", "retriable") for each in program.body)
+        codes = syntax.BLOCKING_FAULTS + (syntax.ASYNC_FAULTS + ("cancelled-effect",) * is_final) * is_async
+
+        mistake = syntax.Mistake("mistake", self.choice(codes))
+        body = (*program.body, mistake) if mistake.code == "cancelled-effect" else (mistake, *program.body)
+        return replace(case, program=replace(program, body=body))
+
     def _command(self):
         delay_s = min(self.maybe(0.6, (self.moment(),), 0), max(self.durations_s))
         return Request(self.choice(COMMANDS), delay_s, self.choice(TRIGGERS), self.chance(0.5))
@@ -334,6 +345,8 @@ def draw_function_scenario(seed):
     cases = tuple(dice.case(f"f{number}") for number in range(2 if dice.theme == "locks" else 1))
     incidents = dice.incidents(cases[0], purges=purges)
     capacity = dice.maybe(0.1, (1, 2), None)
+    if dice.chance(0.2):
+        cases = (dice.with_mistake(cases[0]), *cases[1:])
     return Scenario(seed, cases, incidents, capacity, retention_s=RETENTION_S if purges else None)
 
 

@@ -11,6 +11,7 @@
 * `wrong-stamp`: `now()` is outside its bounds, two steps got the same `uuid()`, or the last status is wrong.
 * `wrong-order`: a compensation or an `on_compensated` step ran too early.
 * `wrong-outcome`: the output is wrong, or a rollback has no cause. A crash, a bug or an edit is never one.
+* `fault-ignored`: a function with a fault committed, although nobody had fixed it or supplied its output.
 * `failed-run`: a run failed although its code was correct and its processes were alive.
 * `abort-ignored`: the outcome contradicts an abort's reply, or another pivot began after a stored abort.
 * `cancel-ignored`: a listening function passed its point of no return after a cancellation had been acknowledged.
@@ -42,7 +43,7 @@ from tests.support.generated.functions.syntax import (
 )
 from tests.support.generated.oracle import Violation
 
-RUN_ERRORS = {"FUNCTION_RAISED", "FUNCTION_SILENT", "HISTORY_MISMATCH", "STEP_CANCELLED"}
+RUN_ERRORS = {"FUNCTION_FAULT", "FUNCTION_RAISED", "FUNCTION_SILENT", "HISTORY_MISMATCH", "STEP_CANCELLED"}
 ABORTS = {"abort", "abandoned_abort"}
 CLOCK_ERROR_S = 0.25
 """A node estimates the time of its database."""
@@ -204,6 +205,10 @@ class _SagaOracle:
             if row.kind == "told":
                 yield from self._check_no_effect_left(row, position)
                 yield from self._check_exception(row)
+
+        is_repaired = self._with_row("fix") or "resolve_launch" in self._record.events
+        if self._is_committed and self._reference.faults and not is_repaired:
+            yield "fault-ignored", f"it committed despite {sorted(self._reference.faults)}"
 
         excused = self._reference.run_errors | ({"FUNCTION_SILENT"} if has_faults else set())
         if "cancel" in self._record.events and ("terminate" in self._record.events or self._has_delayed_call()):

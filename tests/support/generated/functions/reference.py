@@ -71,6 +71,7 @@ class Reference:
         statuses: Its last status. Parallel branches can give several.
         cancellable: The steps that run beside a listener for a cancellation.
         run_errors: Why a run may fail.
+        faults: The codes of the `Mistake` statements that it reaches.
     """
 
     def __init__(self, program, value, children, record, rejected):
@@ -88,6 +89,7 @@ class Reference:
         self.stamps = {}
         self.cancellable = set()
         self.run_errors = set()
+        self.faults = set()
         self.output = None
         self.reasons = ()
 
@@ -288,6 +290,11 @@ class Reference:
 
     def _evaluate_bug(self, _bug, _path, _suffix):
         self.run_errors.add("FUNCTION_RAISED")
+
+    def _evaluate_mistake(self, mistake, path, suffix):
+        self.faults.add(mistake.code)
+        self.run_errors.add("FUNCTION_FAULT")
+        self._block(mistake.corrected(), path, suffix)
 
 
 def _body_of(program):

@@ -1,6 +1,7 @@
 """The saga functions that interpret programs, their steps, and the declared sagas that call them."""
 
 import asyncio
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -34,6 +35,7 @@ from tests.support.generated.functions.syntax import (
     SHORT_TIMEOUT_S,
     TRIES,
     UNDOABLE_TRIES,
+    Call,
     Child,
     answer_to,
     has_typed_status,
@@ -210,6 +212,11 @@ class Application:
                     account.add("do", current_step().key, task.value)
             return result
 
+        @service.step
+        async def take() -> bool:
+            return False
+
+        self.take = take
         self.charge = charge
         self.read = read
         self.undo_child = undo_child(Task("child"))  # One request for all, so that a node validates few new steps.
@@ -574,6 +581,52 @@ class Interpreter:
 
     async def _run_reject(self, _reject, _suffix):
         raise Rejected("as scripted", reason="GIVEN_UP")
+
+    async def _run_mistake(self, mistake, suffix):
+        if self._has_row("", "fix"):
+            await self._block(mistake.corrected(), suffix)
+        else:
+            await getattr(copy(self), f"_make_{mistake.code.replace('-', '_')}")(mistake.label + suffix)
+
+    def _reserve(self, name, effect="", *, is_rejected=False):
+        return copy(self)._call(Call(name, "call", is_rejected), name, effect)
+
+    async def _make_dropped_call(self, name):
+        self._application.reserve(Task(name))
+
+    async def _make_shared_step_name(self, name):
+        await self._reserve(name)
+        await self._reserve(name, f"{name}_2")
+        await self._saga.compensate(name)
+
+    async def _make_savepoint_not_entered(self, name):
+        part = self._saga.savepoint()
+        await self._reserve(name)
+        await part.compensate()
+
+    async def _make_false_result_compensated(self, name):
+        await self._saga.call(name, self._application.take(), compensation=self._application.undo_child)
+
+    async def _make_unread_failure(self, name):
+        await asyncio.wait([asyncio.create_task(self._reserve(name, is_rejected=True))])
+
+    async def _make_ignored_rejection(self, _name):
+        await asyncio.gather(self._run_reject(None, ""), return_exceptions=True)
+
+    async def _make_unread_effect(self, name):
+        kept = asyncio.create_task(self._reserve(name))
+        with suppress(StepFailed):
+            await asyncio.gather(kept, self._reserve(name, f"{name}_2", is_rejected=True))
+        await asyncio.wait([kept])  # The corrected code also waits for both steps.
+
+    async def _make_cancelled_effect(self, name):
+        task = asyncio.create_task(self._reserve(name))
+        await asyncio.sleep(0)
+        task.cancel()
+
+    async def _make_asyncio_timer(self, name):
+        async with asyncio.timeout(LONG.total_seconds()):
+            await self._saga.sleep(name, timedelta(seconds=20))
 
     async def _run_bug(self, _bug, _suffix):
         if not self._has_row("", "fix"):

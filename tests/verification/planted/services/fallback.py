@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from amends import SagaClient, StepRejected
+from amends import SagaClient, StepFailed
 from amends.testing import FaultMatrix
 from tests.verification.planted.fakes import Hall
 from tests.verification.planted.scripts import ALWAYS, Sale
@@ -22,7 +22,7 @@ class Usher:
         async with client.open(order_id, saga_timeout=TIMEOUT) as saga:
             try:
                 await saga.call("stalls", self.stalls.step(order), compensation_retry=UNDO_RETRY)
-            except StepRejected:
+            except StepFailed:
                 await self.fall_back(saga, order)
 
     async def fall_back(self, saga, order: Order) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from contextlib import suppress
 
-from amends import OpenSaga, SagaClient, StepRejected
+from amends import OpenSaga, SagaClient, StepFailed
 from amends.testing import FaultMatrix
 from tests.verification.planted.fakes import AsyncGateway, Gateway, Hall
 from tests.verification.planted.scripts import Sale
@@ -34,7 +34,7 @@ class Checkout:
 
 class IgnoresARejection(Checkout):
     async def reserve(self, saga: OpenSaga, order: Order) -> None:
-        with suppress(StepRejected):
+        with suppress(StepFailed):
             await super().reserve(saga, order)
 
 
