@@ -121,8 +121,12 @@ async def order(saga: RunningSaga, mistake: str, stage: str) -> None:
 SAGAS = [(mistake, stage) for mistake in MISTAKES for stage in ("before", "after")] + [("given_up", "again")]
 
 
+def awaits_go(saga):
+    return saga.suspended and any(intent.step.startswith("go") for intent in saga.intents)
+
+
 async def begin(ledger_url):
     async with embedded(ledger_url, services=[store]) as client:
         for handle in [await client.start(order(*saga), saga_id="-".join(saga)) for saga in SAGAS]:
-            while not any(intent.step.startswith("go") for intent in (await handle.get()).intents):
+            while not awaits_go(await handle.get()):
                 await pause()
