@@ -11,6 +11,8 @@ import hashlib
 import json
 from typing import TYPE_CHECKING
 
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
+
 if TYPE_CHECKING:
     from amends_coordinator.core.model.commands import Signal
     from amends_coordinator.core.model.ids import SagaId, StepName
@@ -29,22 +31,43 @@ def audit_details(saga_id: SagaId, step: StepName, event_id: str) -> dict[str, o
     return {"step": step, "event_digest": digest[:_DIGEST_LENGTH]}
 
 
-async def may_be_repeat(ledger: Ledger, stored: StoredSaga, signal: Signal) -> bool:
-    """Whether the saga is purged, and had a signal for this step that no event id tells from this one."""
+async def is_repeat(ledger: Ledger, stored: StoredSaga, signal: Signal, *, has_value: bool) -> bool:
+    """Whether the saga is purged, and had this signal.
+
+    Raises:
+        CommandRefusedError: The step had a signal, and only the erased value could tell this one from it.
+    """
     if stored.purged is None:
         return False
 
     saga = stored.saga
-    event_id = signal.event_id if saga.plan.is_function else ""  # Declared sagas ignore the id.
-    wanted = audit_details(saga.id, signal.step, event_id)
+    digests = await _event_digests(ledger, saga.id, signal.step)
+    digest = audit_details(saga.id, signal.step, signal.event_id).get("event_digest")
+    if digest and digest in digests:
+        return True
 
+    # Only a function tells events apart by their ids. A declared saga may have got the same value under another id.
+    is_new_event = saga.plan.is_function and digest and None not in digests
+    if is_new_event or not digests:
+        return False
+    if has_value:
+        raise CommandRefusedError(
+            Refusal.SIGNAL_PURGED,
+            f"saga {saga.id} had a signal {signal.step}, whose value a purge has erased. If this one is a new event, no"
+            " step has taken it: pass event_id every time, so that a repeat is recognised",
+        )
+    return True
+
+
+async def _event_digests(ledger: Ledger, saga_id: SagaId, step: StepName) -> set[str | None]:
+    """Return the digests of a step's stored signals, with None for those that had no event id."""
+    digests = set[str | None]()
     before = None
     while True:
-        page = await ledger.list_audit_entries(saga.id, limit=_PAGE_SIZE, before=before)
+        page = await ledger.list_audit_entries(saga_id, limit=_PAGE_SIZE, before=before)
         for details in (json.loads(entry.details) for entry in page.entries if entry.verb == SIGNAL_METHOD):
-            # An entry without a digest matches any id.
-            if not details.get("ignored") and all(details.get(key, value) == value for key, value in wanted.items()):
-                return True
+            if details.get("step", step) == step and not details.get("ignored"):
+                digests.add(details.get("event_digest"))
         if page.next is None:
-            return False
+            return digests
         before = page.next

@@ -1,9 +1,18 @@
-"""A saga function that ignores a no, or drops a call as it fails, gets a warning and keeps its outcome."""
+"""A saga function that ignores a no, or drops a call as it fails, stops before the damage."""
 
 import pytest
 
-from amends import Committed, Compensated, Rejected, RunningSaga, Signal, StepRejected, SyncRunningSaga
-from tests.sdk.functions.shop import MINUTE, Item
+from amends import (
+    Committed,
+    Compensated,
+    Rejected,
+    RunningSaga,
+    Signal,
+    SignalRefusedError,
+    StepRejected,
+    SyncRunningSaga,
+)
+from tests.sdk.functions.shop import MINUTE, Item, at, fault_code
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
@@ -18,34 +27,69 @@ async def warnings_after(shop, function, answer):
     return shop.rehearsal.warnings
 
 
-@pytest.mark.provokes("unread-event-value")
+async def letter_after(shop, function, answer):
+    async with shop.started(shop.saga(signals=[approved])(function)) as handle:
+        await handle.signal(approved, answer, event_id="answer")
+        await at(30)
+        (letter,) = (await handle.get()).dead_letters
+    assert "pay" not in shop.log
+    return letter
+
+
 @pytest.mark.parametrize("is_blocking", [False, True])
 @pytest.mark.parametrize(("answer", "timeout"), [(False, None), (False, MINUTE), (True, None)])
 @on_virtual_time
-async def test_event_that_is_taken_for_its_value_warns(shop, is_blocking, answer, timeout):
+async def test_event_that_is_taken_for_its_value_is_a_fault(shop, is_blocking, answer, timeout):
     async def in_task(saga: RunningSaga, item: Item) -> None:
-        if not await saga.receive(approved, timeout=timeout):
-            raise Rejected("the sale was declined")
+        if await saga.receive(approved, timeout=timeout):
+            await saga.call(shop.do("pay"))
 
     def in_thread(saga: SyncRunningSaga, item: Item) -> None:
-        if not saga.receive(approved, timeout=timeout):
-            raise Rejected("the sale was declined")
+        if saga.receive(approved, timeout=timeout):
+            saga.call(shop.do("pay"))
 
-    (warning,) = await warnings_after(shop, in_thread if is_blocking else in_task, answer)
+    function = in_thread if is_blocking else in_task
+    letter = await letter_after(shop, function, answer)
 
-    assert "tested the event of signal 'approved' and never read its value" in warning
+    assert fault_code(letter) == "unread-event-value"
+    assert f"{function.__name__} (line {function.__code__.co_firstlineno + 1})" in letter.last_error
 
 
-@pytest.mark.provokes("compared-event")
+@pytest.mark.parametrize("is_past_pivot", [False, True])
 @on_virtual_time
-async def test_event_that_is_compared_with_a_value_gets_a_notice(shop):
-    async def sale(saga: RunningSaga, item: Item) -> None:
-        if await saga.receive(approved) == "reject":
-            raise Rejected("the sale was declined")
+async def test_unread_no_that_the_function_still_holds_stops_a_step_that_cannot_be_undone(shop, is_past_pivot):
+    async def expense(saga: RunningSaga, item: Item) -> None:
+        if is_past_pivot:
+            await saga.pivot(shop.do("fund"))
+        event = await saga.receive(approved, timeout=MINUTE)
+        if event:
+            await saga.retriable(shop.do("pay"))
 
-    assert await warnings_after(shop, sale, False) == []
-    (notice,) = shop.rehearsal.notices
-    assert "compared the event of signal 'approved' with a value" in notice
+    assert fault_code(await letter_after(shop, expense, False)) == "unread-event-value"
+
+
+@on_virtual_time
+async def test_event_that_is_compared_with_a_value_is_a_fault(shop):
+    async def expense(saga: RunningSaga, item: Item) -> None:
+        if await saga.receive(approved) != "reject":
+            await saga.pivot(shop.do("pay"))
+
+    assert fault_code(await letter_after(shop, expense, False)) == "compared-event"
+
+
+@on_virtual_time
+async def test_question_may_be_refused_without_reading_its_value(shop):
+    extend = Signal("extend", int, reply=int)
+
+    @shop.saga(signals=[extend])
+    async def rent(saga: RunningSaga, item: Item) -> None:
+        if event := await saga.receive(extend):
+            await saga.refuse(event, "no extensions")
+
+    async with shop.started(rent) as handle:
+        with pytest.raises(SignalRefusedError):
+            await handle.ask(extend, 3, event_id="request")
+        assert isinstance(await shop.end(handle), Committed)
 
 
 @on_virtual_time

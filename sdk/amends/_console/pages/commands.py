@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from uuid import uuid4
+
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 from starlette.exceptions import HTTPException
@@ -77,7 +79,14 @@ async def signal(visit: Visit) -> Response:
             raise CommandError("This signal needs an event id, which tells it from another with the same value.")
 
         request = SignalSagaRequest(
-            saga_id=saga.saga_id, step=step, payload=payload, event_id=event_id, reason=reason, claimed_actor=ACTOR
+            saga_id=saga.saga_id,
+            step=step,
+            payload=payload,
+            event_id=event_id,
+            reason=reason,
+            claimed_actor=ACTOR,
+            request_id=uuid4().hex,
+            refuse_undecided=True,
         )
         response = await visit.api.call(visit.api.sagas.SignalSaga, request)
         if response.ignored:

@@ -1,6 +1,7 @@
 """Each question gets its own answer, the same one however often it is asked, or learns that none will come."""
 
 import asyncio
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
@@ -23,6 +24,7 @@ from amends import (
     ReplyTimeoutError,
     RunningSaga,
     Signal,
+    SignalConflictError,
     SignalRefusedError,
     StepFailed,
     SyncRunningSaga,
@@ -80,7 +82,7 @@ async def test_each_question_keeps_its_answer_across_a_kill_and_the_end(shop):
         assert await ask_all(9, 3, 3, 3) == first
         await handle.signal(done)
         assert await handle.result() == 9
-        assert await ask_all(1, 1, 1, 1) == first
+        assert await ask_all(9, 3, 3, 3) == first
         with pytest.raises(NoReplyError):
             await answer(handle, 1, "late")
 
@@ -162,7 +164,7 @@ async def test_signal_without_an_id_does_not_stand_in_for_a_question(shop):
 
 @pytest.mark.parametrize(("first_id", "second_id"), [("", ""), ("", "b"), ("a", ""), ("a", "b")])
 @on_virtual_time
-async def test_second_signal_without_a_value_arrives_or_the_client_warns(shop, caplog, first_id, second_id):
+async def test_second_signal_without_a_value_arrives_or_its_sender_gets_an_error(shop, first_id, second_id):
     pause = Signal("pause")
     resume = Signal("resume")
 
@@ -176,18 +178,18 @@ async def test_second_signal_without_a_value_arrives_or_the_client_warns(shop, c
     async with shop.started(subscribe) as handle:
         await handle.signal(pause, event_id=first_id)
         await handle.signal(resume)
-        await handle.signal(pause, event_id=second_id)
+        with nullcontext() if first_id and second_id else pytest.raises(SignalConflictError):
+            await handle.signal(pause, event_id=second_id)
         await handle.signal(done)
         states = await handle.result()
         await handle.signal(done)
 
-    warnings = [text for text in caplog.messages if "as a repeat" in text]
-    assert (states[-1], len(warnings)) == (("paused", 0) if first_id and second_id else ("active", 1))
+    assert states[-1] == ("paused" if first_id and second_id else "active")
 
 
 @pytest.mark.parametrize("is_typed", [False, True])
 @on_virtual_time
-async def test_return_to_an_earlier_value_warns_the_sender_of_a_typed_signal(shop, caplog, is_typed):
+async def test_return_to_an_earlier_value_is_a_conflict_without_event_ids(shop, is_typed):
     choose = Signal("choose", Item)
 
     @shop.saga(signals=[choose, done])
@@ -198,13 +200,12 @@ async def test_return_to_an_earlier_value_warns_the_sender_of_a_typed_signal(sho
         return names
 
     async with shop.started(order) as handle:
-        for name in ("tea", "coffee", "tea"):
-            assert "as a repeat" not in caplog.text
+        for name in ("tea", "coffee"):
             await handle.signal(choose if is_typed else "choose", Item(name))
+        with pytest.raises(SignalConflictError):
+            await handle.signal(choose if is_typed else "choose", Item("tea"))
         await handle.signal(done)
         assert await handle.result() == ["tea", "coffee"]
-
-    assert ("as a repeat" in caplog.text) == is_typed
 
 
 def test_event_equals_its_signal_and_its_name():

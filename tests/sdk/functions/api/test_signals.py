@@ -2,6 +2,7 @@
 
 import asyncio
 
+import grpc
 import pytest
 
 from amends import (
@@ -15,6 +16,9 @@ from amends import (
     SignalNotExpectedError,
     SyncRunningSaga,
 )
+from amends._client.signals import signal_request
+from amends._shared.headers import MAX_RESPONSE_BYTES
+from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.engine.commands import CommandRunner
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, now_s
 from tests.support.virtual_time import on_virtual_time
@@ -22,7 +26,7 @@ from tests.support.virtual_time import on_virtual_time
 pytestmark = pytest.mark.virtual_time
 
 PAID = Event("paid")
-both_senders = pytest.mark.parametrize("raise_if_ignored", [False, True])
+both_senders = pytest.mark.parametrize("raise_if_ignored", [False, None])
 
 
 def expiring_order(shop, on_expiry):
@@ -59,7 +63,7 @@ async def test_late_signal_succeeds_if_the_next_wait_takes_it(shop, raise_if_ign
     assert end.untaken_signals == ()
 
 
-@pytest.mark.parametrize(("raise_if_ignored", "takes_s"), [(False, 2), (True, 2), (True, 30)])
+@pytest.mark.parametrize(("raise_if_ignored", "takes_s"), [(False, 2), (None, 2), (None, 30), (True, 30)])
 @on_virtual_time
 async def test_late_signal_and_its_repeat_are_refused_if_the_function_ends(shop, raise_if_ignored, takes_s):
     async with shop.started(order_that_expires_in(shop, takes_s)) as handle:
@@ -98,22 +102,22 @@ async def test_late_signal_succeeds_at_once_if_the_function_only_waits(shop, rai
 
 
 @on_virtual_time
-async def test_late_signal_succeeds_after_three_seconds_if_the_function_still_works(shop):
+async def test_late_signal_succeeds_after_three_seconds_if_its_sender_opts_out(shop):
     async with shop.started(order_that_expires_in(shop, 30)) as handle:
         await at(61)
-        await handle.signal("go", PAID)
+        await handle.signal("go", PAID, raise_if_ignored=False)
         assert now_s() == pytest.approx(64, abs=0.1)
         assert (await shop.end(handle)).untaken_signals == ("go",)
 
 
 @on_virtual_time
-async def test_raise_if_ignored_reports_a_stored_signal_if_the_function_outlasts_the_retries(shop, monkeypatch):
+async def test_late_signal_is_not_acknowledged_if_the_function_outlasts_the_retries(shop, monkeypatch):
     monkeypatch.setattr("amends.testing._runtime.rehearsal.UNAVAILABLE_TIMEOUT", 10 * SECOND)
 
     async with shop.started(order_that_expires_in(shop, 200)) as handle:
         await at(61)
-        with pytest.raises(CoordinatorUnavailableError, match="is stored, but saga s has not taken it") as raised:
-            await handle.signal("go", PAID, raise_if_ignored=True)
+        with pytest.raises(CoordinatorUnavailableError, match="saga s is still working") as raised:
+            await handle.signal("go", PAID)
 
         assert raised.value.reason == "SAGA_BUSY"
         assert (await shop.end(handle)).untaken_signals == ("go",)
@@ -159,18 +163,19 @@ async def test_blocking_function_refuses_a_late_signal(shop):
             await handle.signal("go", PAID)
 
 
+@pytest.mark.parametrize("raise_if_ignored", [None, True])
 @on_virtual_time
-async def test_step_that_signals_its_own_saga_late_does_not_deadlock(shop):
+async def test_step_that_signals_its_own_saga_late_does_not_wait_for_the_function(shop, raise_if_ignored):
     @shop.service.step
     async def reconcile(item: Item) -> None:
-        await shop.rehearsal.client.signal("s", "go", PAID)
+        await shop.rehearsal.client.signal("s", "go", PAID, raise_if_ignored=raise_if_ignored)
 
     async def ask_provider(saga):
         await saga.call("reconcile", reconcile(Item()), read_only=True)
         return await saga.wait_for("go", Event)
 
     assert isinstance(await shop.run(expiring_order(shop, ask_provider)), Committed)
-    assert now_s() < 64
+    assert now_s() < 61
 
 
 @on_virtual_time
@@ -206,31 +211,27 @@ async def test_queued_signals_are_taken_in_the_order_of_their_arrival(shop):
     assert shop.log == ["0", "1", "2"]
 
 
-@pytest.mark.parametrize("pause_s", [0, 10], ids=["queued", "awaited"])
 @pytest.mark.parametrize(
-    ("event_ids", "taken"),
+    ("metadata", "fields", "code"),
     [
-        (["1", "2", "3"], ["pause", "resume", "pause"]),
-        (["1", "1", "3"], ["pause", "pause"]),
-        (["1", "2", "1"], ["pause", "resume"]),
-        (["1", "2", ""], ["pause", "resume"]),
-        (["", "2", "3"], ["pause", "resume"]),
+        ((), {}, grpc.StatusCode.ABORTED),
+        ((), {"refuse_undecided": False}, grpc.StatusCode.OK),
+        ((), {"from_own_step": True}, grpc.StatusCode.OK),
+        (((MAX_RESPONSE_BYTES, "8000000"),), {}, grpc.StatusCode.OK),
     ],
+    ids=["default", "opted-out", "own-step", "sdk-of-0.11.0"],
 )
 @on_virtual_time
-async def test_event_ids_decide_what_a_repeat_is_if_both_signals_have_one(shop, event_ids, taken, pause_s):
-    @shop.saga()
-    async def flow(saga: RunningSaga, item: Item) -> None:
-        for number in range(3):
-            if event := await saga.wait_for("go", Event, timeout=MINUTE, on_timeout="continue"):
-                await saga.call(f"note_{number}", shop.do(event.id, 2))
-
-    async with shop.started(flow) as handle:
-        for text, event_id in zip(["pause", "resume", "pause"], event_ids, strict=True):
-            await asyncio.sleep(pause_s)
-            await handle.signal("go", Event(text), event_id=event_id)
-        await shop.end(handle)
-    assert shop.log == taken
+async def test_plain_grpc_sender_of_a_late_signal_is_told_to_retry(shop, metadata, fields, code):
+    async with shop.started(order_that_expires_in(shop, 30)):
+        await at(61)
+        request = signal_request("s", "go", PAID, "", **fields)
+        answer = grpc.StatusCode.OK
+        try:
+            await SagaServiceStub(shop.rehearsal.channel).SignalSaga(request, metadata=metadata)
+        except grpc.aio.AioRpcError as error:
+            answer = error.code()
+    assert answer is code
 
 
 @on_virtual_time

@@ -26,10 +26,10 @@ async def reject_on_stop(saga):
     raise Rejected("the customer has cancelled", reason="CANCELLED")
 
 
-async def run_with_stop(shop, function, second):
+async def run_with_stop(shop, function, second, **options):
     async with shop.started(function) as handle:
         await at(second)
-        await handle.signal("stop", Event("1"))
+        await handle.signal("stop", Event("1"), **options)
         return await shop.end(handle)
 
 
@@ -264,15 +264,14 @@ async def test_replay_past_the_point_of_no_return_skips_a_pivot_that_was_cancell
 )
 @on_virtual_time
 async def test_listener_does_not_interrupt_a_pivot_or_the_steps_after_it(shop, stop_s, ship_s):
-    end = await run_with_stop(shop, cancellable_order(shop, ship_s=ship_s), stop_s)
+    end = await run_with_stop(shop, cancellable_order(shop, ship_s=ship_s), stop_s, raise_if_ignored=False)
     assert isinstance(end, Committed)
     assert end.untaken_signals == ("stop",)
     assert shop.log == ["pack", "charge", "ship"]
 
 
-@pytest.mark.provokes("overtaken-wait")
 @on_virtual_time
-async def test_wait_from_before_the_pivot_ends_once_the_function_has_no_calls(shop):
+async def test_wait_from_before_the_pivot_takes_an_acknowledged_signal_once_the_function_has_no_calls(shop):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> Event:
         listener = asyncio.create_task(saga.wait_for("stop", Event))
@@ -281,7 +280,7 @@ async def test_wait_from_before_the_pivot_ends_once_the_function_has_no_calls(sh
         assert not listener.done()
         return await listener
 
-    assert (await run_with_stop(shop, flow, 1)).output == Event("1")
+    assert (await run_with_stop(shop, flow, 1, raise_if_ignored=False)).output == Event("1")
     assert now_s() < 65
 
 
@@ -291,7 +290,7 @@ async def test_no_wait_ends_during_a_held_pivot(shop):
         await at(1)
         await operator(shop).PlaceHold(PlaceHoldRequest(**HOLD))
         await at(10)
-        await handle.signal("stop", Event("1"))
+        await handle.signal("stop", Event("1"), raise_if_ignored=False)
 
         await at(60)
         assert (await intent_of(handle, "stop-1")).state == Intent.STATE_WAITING
@@ -307,7 +306,7 @@ async def test_no_wait_ends_during_a_parked_pivot(shop):
 
     async with shop.started(cancellable_order(shop, charge=charge(Item()))) as handle:
         await at(60)
-        await handle.signal("stop", Event("1"))
+        await handle.signal("stop", Event("1"), raise_if_ignored=False)
         await asyncio.sleep(30)
 
         assert (await intent_of(handle, "charge")).state == Intent.STATE_PARKED

@@ -177,14 +177,13 @@ async def test_item_whose_closing_signal_is_queued_is_billed_or_reported(shop, m
     assert any("step 'bill', which was withdrawn" in warning for warning in shop.rehearsal.warnings) is not is_billed
 
 
-@pytest.mark.provokes("interrupting-wait")
 @pytest.mark.parametrize("method", ["call", "try_call", "retriable"])
 @on_virtual_time
-async def test_timer_that_expires_a_paid_order_is_reported(shop, method):
-    assert isinstance(await shop.run(sale_with_a_deadline(shop, method)), Committed)
-
-    assert "ship" not in shop.log
-    assert "the earlier wait 'deadline' ended during step 'invoice'" in shop.rehearsal.warnings[0]
+async def test_timer_that_expires_a_paid_order_is_a_fault(shop, method):
+    assert await shop.fault(sale_with_a_deadline(shop, method)) == (
+        "cancelled-effect" if method == "call" else "interrupting-wait"
+    )
+    assert "expire" not in shop.log
 
 
 @pytest.mark.parametrize(
@@ -209,12 +208,8 @@ async def test_timer_that_is_cancelled_or_meant_to_race_gets_no_warning(shop, cu
     ],
 )
 @on_virtual_time
-async def test_timeout_that_stops_the_task_of_the_pivot_is_reported(shop, timer, delay, reaction):
-    assert isinstance(await shop.run(slow_sale(shop, timer, delay, reaction)), Committed)
-
-    (warning,) = shop.rehearsal.warnings
-    assert "ship" not in shop.log
-    assert "timed out, and the function then stopped the task that ran the pivot" in warning
+async def test_timeout_that_stops_the_task_of_the_pivot_is_a_fault(shop, timer, delay, reaction):
+    assert await shop.fault(slow_sale(shop, timer, delay, reaction)) == "interrupting-wait"
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
-"""A wait from before the point of no return yields only to calls in flight, and `past_pivot` ends that rule."""
+"""A timer from before the point of no return races the later steps. A late signal is refused, and parks no saga."""
 
 import asyncio
 
 import pytest
 
-from amends import Committed, RunningSaga, SyncRunningSaga
+from amends import Committed, Rejected, RunningSaga, Signal, SignalNotExpectedError, SyncRunningSaga
 from tests.sdk.functions.shop import HOUR, MINUTE, SECOND, Event, Item, at
 from tests.support.virtual_time import on_virtual_time
 
@@ -29,33 +29,104 @@ async def test_outage_of_one_branch_does_not_delay_the_sleep_of_another(shop, se
         assert shop.log == ["second"]
         assert isinstance(await shop.end(handle), Committed)
 
-    found = ["wait 'delay_2' ended during step 'send'" in warning for warning in shop.rehearsal.warnings]
-    assert found == ([] if past_pivot else [True])
+
+STOP = Signal("stop", Event)
+LISTENERS = {
+    "wait_for": lambda saga: saga.wait_for("stop", Event),
+    "past_pivot": lambda saga: saga.wait_for("stop", Event, past_pivot=True),
+    "receive": lambda saga: saga.receive(STOP),
+}
 
 
-@pytest.mark.parametrize("past_pivot", [False, True])
-@pytest.mark.parametrize(("crossing", "is_sleep", "takes_s"), [("pivot", False, 2), ("retriable", True, 20)])
-@on_virtual_time
-async def test_wait_stops_a_loop_of_payouts_or_gets_a_warning(shop, past_pivot, crossing, is_sleep, takes_s):
+def payouts(shop, wait, crossing="pivot", takes_s=2):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        if is_sleep:
-            stop = asyncio.create_task(saga.sleep("stop", 1.5 * takes_s * SECOND, past_pivot=past_pivot))
-        else:
-            stop = asyncio.create_task(saga.wait_for("stop", Event, past_pivot=past_pivot))
+        stop = asyncio.create_task(wait(saga))
         await getattr(saga, crossing)("fund", shop.do("fund"))
         for _ in range(4):
             if not stop.done():
                 await saga.call("payout", shop.do("payout", takes_s))
+        await saga.sleep("rest", MINUTE)
+
+    return flow
+
+
+@pytest.mark.parametrize(("crossing", "takes_s"), [("pivot", 2), ("retriable", 20)])
+@pytest.mark.parametrize("is_sleep", [False, True])
+@on_virtual_time
+async def test_time_limit_stops_a_loop_of_payouts(shop, crossing, takes_s, is_sleep):
+    def wait(saga):
+        limit = 1.5 * takes_s * SECOND
+        if is_sleep:
+            return saga.sleep("limit", limit)
+        return saga.wait_for("stop", Event, timeout=limit, on_timeout="continue")
+
+    assert isinstance(await shop.run(payouts(shop, wait, crossing, takes_s)), Committed)
+    assert shop.log.count("payout") == (2 if is_sleep else 3)
+
+
+@pytest.mark.parametrize("listener", ["past_pivot", "receive"])
+@on_virtual_time
+async def test_signal_stops_a_loop_of_payouts_if_its_wait_races_them(shop, listener):
+    async with shop.started(payouts(shop, LISTENERS[listener])) as handle:
+        await at(3)
+        await handle.signal("stop", Event("1"))
+        assert (await shop.end(handle)).untaken_signals == ()
+    assert shop.log.count("payout") == 2
+
+
+@on_virtual_time
+async def test_signal_that_the_next_payout_overtakes_is_refused_for_good(shop):
+    async with shop.started(payouts(shop, LISTENERS["wait_for"])) as handle:
+        for second in (3, 30, 200):
+            await at(second)
+            with pytest.raises(SignalNotExpectedError, match="too late"):
+                await handle.signal("stop", Event("1"))
+        assert (await shop.end(handle)).untaken_signals == ("stop",)
+    assert shop.log.count("payout") == 4
+
+
+@on_virtual_time
+async def test_wait_whose_signal_was_overtaken_takes_a_later_event(shop):
+    async with shop.started(payouts(shop, LISTENERS["wait_for"])) as handle:
+        await at(3)
+        with pytest.raises(SignalNotExpectedError):
+            await handle.signal("stop", Event("1"))
+        await at(30)
+        await handle.signal("stop", Event("1"), event_id="again")
+
+
+@pytest.mark.parametrize("listener", LISTENERS)
+@pytest.mark.parametrize("is_in_group", [False, True])
+@pytest.mark.parametrize("cancel_s", [1, 3, 30, 100], ids=["pivot", "step", "sleep", "outage"])
+@on_virtual_time
+async def test_late_cancel_is_refused_and_the_paid_order_ships(shop, listener, is_in_group, cancel_s):
+    shipment = shop.down_until(200, "ship")
+
+    async def reject_on_cancel(saga):
+        await LISTENERS[listener](saga)
+        raise Rejected("the customer has cancelled", reason="CANCELLED")
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        async with asyncio.TaskGroup() as group:
+            task = (group if is_in_group else asyncio).create_task(reject_on_cancel(saga))
+            await saga.pivot("charge", shop.do("charge", 2))
+            await saga.call("pack", shop.do("pack", 2))
+            await saga.sleep("rest", MINUTE)
+            await saga.retriable("ship", shipment)
+            task.cancel()
 
     async with shop.started(flow) as handle:
-        await at(1.5 * takes_s)
-        await handle.signal("stop", Event("1"))
-        assert isinstance(await shop.end(handle), Committed)
+        await at(cancel_s)
+        for event_id in ("1", "1"):
+            with pytest.raises(SignalNotExpectedError, match="too late"):
+                await handle.signal("stop", Event("cancel"), event_id=event_id)
+        end = await shop.end(handle)
 
-    assert shop.log.count("payout") == (2 if past_pivot else 4)
-    cures = "Cancel the wait when the pivot returns, or pass past_pivot=True"
-    assert any(cures in warning for warning in shop.rehearsal.warnings) is not past_pivot
+    assert isinstance(end, Committed)
+    assert end.untaken_signals == ("stop",)
+    assert shop.log == ["charge", "pack", "ship"]
 
 
 @on_virtual_time

@@ -23,6 +23,7 @@ from amends import (
     Signal,
     SignalIgnoredError,
     SignalNotExpectedError,
+    SignalPurgedError,
 )
 from amends.v1.operator_service_pb2 import PurgeSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -149,13 +150,26 @@ async def test_repeated_question_is_told_from_a_late_one(app):
     assert not isinstance(late.value, ReplyPurgedError)
 
 
-@pytest.mark.provokes("signal-after-purge")
-async def test_declared_saga_acknowledges_a_repeat_with_a_notice(app):
+async def test_value_without_an_event_id_is_neither_acknowledged_nor_called_late(app):
+    handle = await app.client.start(sell(Order()), saga_id="s")
+    await handle.signal(deposit, Payment("ada"))
+    await handle.signal(paid)
+    await app.purge("s")
+
+    for event_id in ("", "new"):
+        with pytest.raises(SignalPurgedError):
+            await handle.signal(deposit, Payment("bob"), event_id=event_id)
+
+
+async def test_declared_saga_acknowledges_only_a_repeat_of_the_event_id(app):
     handle = await app.client.start(invoice, Order(), saga_id="s")
     await handle.signal(payment, Payment(), event_id="first")
     await app.purge("s")
 
-    await handle.signal(payment, Payment(), event_id="declared sagas ignore it", raise_if_ignored=True)
+    await handle.signal(payment, Payment(), event_id="first")
+    for event_id in ("", "second"):
+        with pytest.raises(SignalPurgedError):
+            await handle.signal(payment, Payment("bob"), event_id=event_id)
     with pytest.raises(SignalIgnoredError):
         await handle.signal(payment, Payment(is_settled=False), raise_if_ignored=True)
 

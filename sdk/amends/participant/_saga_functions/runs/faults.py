@@ -68,3 +68,18 @@ ASYNCIO_TIMER = Fault(
     "an asyncio timer starts again in each run, so it may never fire while the function awaits step {name!r}",
     "Pass timeout= to the step, or race it with saga.sleep()",
 )
+INTERRUPTING_WAIT = Fault(
+    "interrupting-wait",
+    "a timeout from before the point of no return would abandon the steps after it, because of the wait {name!r}",
+    "Cancel the wait when the pivot returns. If it should stop the later steps too, pass past_pivot=True",
+)
+UNREAD_EVENT_VALUE = Fault(
+    "unread-event-value",
+    "a no would count as a yes, because the function tests the event of signal {name!r} without reading its value",
+    "An event is always true, so test `event.value`. To detect only a timeout, write `event is None`",
+)
+COMPARED_EVENT = Fault(
+    "compared-event",
+    "every answer would take the same branch, because the event of signal {name!r} is compared with a value",
+    "An event equals only its signal, so compare `event.value`",
+)
