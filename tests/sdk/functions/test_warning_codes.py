@@ -6,24 +6,29 @@ from types import SimpleNamespace
 
 import pytest
 
-from amends import Committed, RunningSaga
+from amends import Committed, Rejected, RunningSaga
 from amends._shared.catalogue.emitting import emit
+from amends._shared.catalogue.entries.functions import DROPPED_QUESTION
 from amends._shared.catalogue.entries.steps import TRAILERS_DROPPED
 from amends.testing import FaultMatrix
 from amends.testing._matrix.report import warning_lines
-from tests.sdk.functions.shop import MINUTE, SECOND, Item, first_of
+from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
 
 
-def withdrawing(shop):
-    call = shop.down_until(600, "send")
+def noisy(shop):
+    """Its two listeners reject after the pivot, with the reasons BILL and SHIP."""
 
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
+        async def listen(reason):
+            await saga.wait_for("stop", Event, timeout=SECOND, on_timeout="continue")
+            raise Rejected("too late", reason=reason)
+
         await saga.pivot("pay", shop.do("pay"))
-        await first_of(saga.call("bill", call), saga.call("ship", call), saga.sleep("limit", 10 * SECOND))
+        await asyncio.gather(listen("BILL"), listen("SHIP"), return_exceptions=True)
 
     return flow
 
@@ -31,21 +36,21 @@ def withdrawing(shop):
 @pytest.mark.parametrize(
     ("accepted", "subjects"),
     [
-        ("dropped-call", ["flow.bill"]),
-        ("withdrawn-call:bill", ["flow.ship"]),
-        ("withdrawn-call:flow", []),
-        ("withdrawn-call", []),
+        ("dropped-question", ["flow.BILL"]),
+        ("late-rejection:bill", ["flow.SHIP"]),
+        ("late-rejection:flow", []),
+        ("late-rejection", []),
     ],
 )
 @on_virtual_time
 async def test_accepting_one_step_leaves_the_others(shop, accept_warnings, accepted, subjects):
     accept_warnings(accepted)
 
-    result = await shop.run(withdrawing(shop))
+    result = await shop.run(noisy(shop))
 
     assert isinstance(result, Committed)
     assert sorted({warning.subject for warning in shop.rehearsal.warnings}) == subjects
-    assert all(warning.code == "withdrawn-call" for warning in shop.rehearsal.warnings)
+    assert all(warning.code == "late-rejection" for warning in shop.rehearsal.warnings)
 
 
 @pytest.mark.parametrize(("name", "count"), [("pay", 0), ("charge", 0), ("ship", 1)])
@@ -69,32 +74,35 @@ async def test_warning_in_a_handler_is_accepted_at_its_step_or_function(shop, ac
 @on_virtual_time
 async def test_rehearsal_repeats_the_suggestion_for_a_misspelt_code(shop, accept_warnings):
     """The module that accepts it is imported while pytest collects the tests, and pytest hides that log."""
-    accept_warnings("withdrawn-calls")
+    accept_warnings("late-rejections")
 
-    await shop.run(withdrawing(shop))
+    await shop.run(noisy(shop))
 
     (notice,) = shop.rehearsal.notices
-    assert "Did you mean 'withdrawn-call'?" in notice
+    assert "Did you mean 'late-rejection'?" in notice
 
 
 def test_matrix_keeps_notices_apart_from_mistakes(shop, accept_warnings):
+    @shop.service.step(compensation=False)
+    async def mail() -> None:
+        emit(TRAILERS_DROPPED("x-debug", limit=100))
+        emit(DROPPED_QUESTION("flow.extend", function="flow", name="extend"))
+
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        saga.set_status("long" * 1_000)
-        await saga.call("seat", shop.do("seat"))
-        shop.do("pay")
+        await saga.call(mail())
 
     @asynccontextmanager
     async def world():
         yield SimpleNamespace(participants=lambda: {"shop": [shop.service]}, check=lambda _: None)
 
-    accept_warnings("dropped-call")
+    accept_warnings("dropped-question")
     matrix = FaultMatrix(flow, input=Item(), world=world)
 
     result = matrix.run(matrix.cases()[0])
 
     assert result.warnings == ()
-    assert [notice.code for notice in result.notices] == ["status-cut"]
+    assert [notice.code for notice in result.notices] == ["trailers-dropped"]
     assert f"notice: {result.notices[0]}" in warning_lines(result)
 
 

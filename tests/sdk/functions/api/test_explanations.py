@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from amends import RunningSaga, Saga, Service, StepRejected
+from amends import RunningSaga, Saga, Service, StepGivenUp
 from amends.testing import Rehearsal, run
 
 pytestmark = pytest.mark.virtual_time
@@ -30,7 +30,7 @@ def test_a_query_with_an_oversized_response_runs_once():
     async def flow(saga: RunningSaga, report: Report) -> Report:
         try:
             return await saga.call("fetch", fetch(report), read_only=True)
-        except StepRejected as error:
+        except StepGivenUp as error:
             return Report(error.reason)
 
     async def main():

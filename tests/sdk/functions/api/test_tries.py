@@ -95,14 +95,14 @@ async def test_uncaught_outage_rolls_back_as_given_up(shop):
 
 
 @on_virtual_time
-async def test_spent_call_is_both_rejected_and_given_up(shop):
+async def test_spent_call_is_given_up_and_not_rejected(shop):
     query = failing_step(shop, KeyError())
 
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
-        with pytest.raises(StepRejected) as caught:
+        with pytest.raises(StepGivenUp) as caught:
             await saga.call("ask", query, read_only=True)
-        assert isinstance(caught.value, StepGivenUp)
+        assert not isinstance(caught.value, StepRejected)
 
     assert isinstance(await shop.run(flow), Committed)
 
@@ -151,9 +151,9 @@ async def test_compensate_undoes_each_step_of_a_name_once(shop, is_past_pivot):
         for name in "bc":
             with suppress(StepRejected):
                 saga.try_call("deposit", shop.do(name, is_refused=name == "b"))
-        saga.compensate("deposit")
+        saga.compensate("deposit", every=True)
         saga.sleep("replay", MINUTE)
-        saga.compensate("deposit")
+        saga.compensate("deposit", every=True)
         if not is_past_pivot:
             raise Rejected("no")
 

@@ -1,16 +1,13 @@
-"""A cancellation that loses work gets a warning for each saga, and the cure that the warning names works."""
+"""A cancellation that would lose work stops the run, and the cure that its error names works."""
 
 import asyncio
 from contextlib import suppress
-from contextvars import Context
 
 import pytest
 
-from amends import Committed, Rejected, RunningSaga, Signal, StepFailed
+from amends import Committed, RunningSaga, Signal, StepFailed
 from amends._operator.functions import function_notes
-from amends._shared.catalogue.emitting import emit
-from amends.participant._saga_functions import worker
-from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of
+from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, fault_code, first_of
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -96,35 +93,28 @@ def slow_sale(shop, timer="sleep", delay="sleep", reaction="cancel"):
     return flow
 
 
-def order_with_a_late_listener(shop):
-    @shop.saga()
-    async def flow(saga: RunningSaga, item: Item) -> None:
-        async def listen():
-            await saga.sleep("change_of_mind", 2 * SECOND)
-            raise Rejected("too slow")
-
-        await asyncio.gather(listen(), saga.pivot("pay", shop.do("pay", 3)), return_exceptions=True)
-
-    return flow
-
-
-@pytest.mark.parametrize("options", [{}, {"compensation": False}])
 @on_virtual_time
-async def test_shipment_that_a_task_group_cancels_is_reported(shop, options):
-    async with shop.started(order_with_a_refused_gift(shop, **options)) as handle:
+async def test_shipment_that_a_task_group_cancels_stops_the_commit(shop):
+    assert await shop.fault(order_with_a_refused_gift(shop)) == "cancelled-effect"
+
+
+@on_virtual_time
+async def test_operator_sees_which_step_was_withdrawn(shop):
+    async with shop.started(order_with_a_refused_gift(shop, "try_call")) as handle:
         assert isinstance(await shop.end(handle), Committed)
         notes = dict(function_notes(await handle.get()))
 
-    (warning,) = shop.rehearsal.warnings
-    assert shop.log == ["pay"]
-    assert "cancelled step 'ship', which was withdrawn" in warning
-    assert "retriable()" in warning
     assert notes["cancelled"] == "the function cancelled ship, which will not run"
 
 
 @pytest.mark.parametrize(
     ("method", "options", "log"),
-    [("retriable", {}, ["pay", "ship"]), ("try_call", {}, ["pay"]), ("call", {"read_only": True}, ["pay"])],
+    [
+        ("retriable", {}, ["pay", "ship"]),
+        ("call", {"compensation": False}, ["pay", "ship"]),
+        ("try_call", {}, ["pay"]),
+        ("call", {"read_only": True}, ["pay"]),
+    ],
 )
 @on_virtual_time
 async def test_step_that_says_whether_it_must_run_gets_no_warning(shop, method, options, log):
@@ -154,9 +144,9 @@ async def test_reminder_in_a_savepoint_can_be_cancelled_without_a_warning(shop, 
     assert shop.rehearsal.warnings == []
 
 
-@pytest.mark.parametrize(("method", "is_billed"), [("call", False), ("retriable", True)])
+@pytest.mark.parametrize(("method", "code"), [("call", "cancelled-effect"), ("retriable", None)])
 @on_virtual_time
-async def test_item_whose_closing_signal_is_queued_is_billed_or_reported(shop, method, is_billed):
+async def test_item_whose_closing_signal_is_queued_is_billed_or_stops_the_commit(shop, method, code):
     async def bill_each_item(saga):
         while True:
             await saga.wait_for("go", Event)
@@ -171,10 +161,11 @@ async def test_item_whose_closing_signal_is_queued_is_billed_or_reported(shop, m
         await at(1)
         await handle.signal("go", Event("item"))
         await handle.signal("stop", Event("close"))
-        assert isinstance(await shop.end(handle), Committed)
+        await at(30)
+        letters = (await handle.get()).dead_letters
 
-    assert ("bill" in shop.log) is is_billed
-    assert any("step 'bill', which was withdrawn" in warning for warning in shop.rehearsal.warnings) is not is_billed
+    assert [fault_code(letter) for letter in letters] == ([code] if code else [])
+    assert ("bill" in shop.log) is (code is None)
 
 
 @pytest.mark.parametrize("method", ["call", "try_call", "retriable"])
@@ -226,20 +217,6 @@ async def test_sale_that_finishes_or_is_stopped_on_purpose_gets_no_warning(shop,
     assert shop.rehearsal.warnings == []
 
 
-@pytest.mark.provokes("withdrawn-call")
-@on_virtual_time
-async def test_warning_names_each_withdrawn_step(shop):
-    call = shop.down_until(600, "send")
-
-    @shop.saga()
-    async def flow(saga: RunningSaga, item: Item) -> None:
-        await saga.pivot("pay", shop.do("pay"))
-        await first_of(saga.call("bill", call), saga.call("ship", call), saga.sleep("limit", 10 * SECOND))
-
-    assert isinstance(await shop.run(flow), Committed)
-    assert "steps 'bill', 'ship', each of which was withdrawn" in shop.rehearsal.warnings[-1]
-
-
 @on_virtual_time
 async def test_timer_that_ends_while_the_first_retriable_step_awaits_its_turn_gets_no_warning(shop):
     @shop.saga()
@@ -250,28 +227,3 @@ async def test_timer_that_ends_while_the_first_retriable_step_awaits_its_turn_ge
 
     assert isinstance(await shop.run(flow), Committed)
     assert shop.rehearsal.warnings == []
-
-
-@pytest.mark.parametrize(
-    ("build", "text"),
-    [
-        (order_with_a_refused_gift, "was withdrawn"),
-        (sale_with_a_deadline, "the earlier wait"),
-        (order_with_a_late_listener, "abort()"),
-    ],
-)
-@on_virtual_time
-async def test_worker_warns_of_each_saga(shop, monkeypatch, build, text):
-    lines = []
-
-    def log_as_in_production(warning, **options):
-        Context().run(emit, warning, log=lines.append, **options)  # An empty context has no rehearsal.
-
-    monkeypatch.setattr(worker, "emit", log_as_in_production)
-    flow = build(shop)
-    async with shop.started(flow) as first:
-        second = await shop.rehearsal.client.start(flow, Item(), saga_id="t")
-        await shop.end(first)
-        await shop.end(second)
-
-    assert {line.rpartition("] ")[2] for line in lines if text in line} == {"(saga s)", "(saga t)"}
