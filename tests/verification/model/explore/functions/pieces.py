@@ -140,7 +140,8 @@ def _noted(work, event, saga):
     if answer.outcome is Outcome.REJECTED_SEALED and event.direction is not UNDO:
         # The service promises that no attempt has had an effect, or will have one.
         return work._replace(has_hung=False, is_overtaken=False)
-    return work._replace(is_partial=True) if answer is handlers.FOUND_PART else work
+    is_accepted = answer is handlers.FOUND_PART and saga.intent(event.step, ACTION).state == "SUCCEEDED"
+    return work._replace(is_partial=True) if is_accepted else work
 
 
 def _long_action(saga):

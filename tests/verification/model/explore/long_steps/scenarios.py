@@ -94,6 +94,7 @@ LONG_SCENARIOS = (
     *(replace(FAULTY, shape=shape, lookup=True, half_done=True) for shape in "CP"),
     *(replace(OPERATED, shape=shape, lookup=True, half_done=True) for shape in "CPR"),
     replace(HALF_DONE, rounds=2),
+    replace(HALF_DONE, needs_response=True, rounds=2),
     *(replace(HALF_DONE, shape=shape, rounds=2, whole=True) for shape in "CP"),
     replace(HALF_DONE, shape="P", rounds=2, refusals=2, crashes=True),
     replace(HALF_DONE, lookup=False, aborts=True, outages=True),
