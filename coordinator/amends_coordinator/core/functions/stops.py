@@ -66,7 +66,11 @@ def advance(draft: Draft) -> None:
         action = _end_if_at_rest(draft, action_named(draft, name))
         if not guards.has_outcome(action):
             remaining.append(name)
-        elif guards.may_wake_after_undo(step, action) or (not step.compensation and guards.may_still_run(step, action)):
+
+        # A compensation does not wait for a parked step, and an operator's resolution would erase that step's doubt.
+        if not (guards.has_outcome(action) or action.state is IntentState.PARKED):
+            continue
+        if guards.may_wake_after_undo(step, action) or (not step.compensation and guards.may_still_run(step, action)):
             draft.assume(Assumption.HANDLER_STOPPED, name)
     change_state(draft, stopping=tuple(remaining))
 

@@ -27,15 +27,19 @@ async def fleet(empty_fleet):
     return empty_fleet
 
 
-async def test_commit_is_unproven_if_a_lookup_accepts_the_part_of_a_failed_step(fleet):
+async def test_step_is_parked_if_its_lookup_may_accept_a_part(fleet):
     fleet.expects_handler_errors = True
     fleet.instance.cause("bug")
 
     await fleet.start_order(half_done.migrate_with_lookup)
-    result = await fleet.result()
 
-    assert isinstance(result, Committed)
-    assert result.unproven
+    async def dead_letters():
+        return (await fleet.handle.get()).dead_letters
+
+    await eventually(dead_letters, what="the dead letter", bound_s=BOUND_S)
+    (letter,) = await dead_letters()
+
+    assert "whole=True" in letter.last_error
     assert fleet.instance.stored_chunks() == list(range(TROUBLED_CHUNK))
 
 

@@ -97,11 +97,25 @@ class Shop:
 @pytest.mark.parametrize("limit", LIMITS)
 @pytest.mark.invariant("L2")
 async def test_compensation_behind_a_hung_handler_stops_blocking_after_its_budget(postgres_ledger, tmp_path, limit):
-    shop = Shop(limit, budget=timedelta(seconds=1))
+    """The shipment times out at the first node, so the second has no unanswered attempt of its own."""
+    shop = Shop(limit, budget=timedelta(seconds=1), ship_timeout=timedelta(seconds=3))
     async with shop.blocked(tmp_path, postgres_ledger) as (_, second):
         await second.client.abort("order")
         await eventually(lambda: "refund" in shop.calls, what="the refund")
         assert shop.calls == ["reserve", "ship", "refund"]
+
+
+@pytest.mark.invariant("S13")
+async def test_compensation_behind_a_call_within_its_timeout_spends_no_budget(postgres_ledger, tmp_path):
+    shop = Shop("concurrency", budget=timedelta(seconds=1))
+    async with shop.blocked(tmp_path, postgres_ledger) as (first, second):
+        await second.client.abort("order")
+        await until_listed(first, "two.Store/Release", "participant", "queues")
+        await pause(2)  # twice the budget
+        shop.finish.release(100)
+        await eventually(lambda: "refund" in shop.calls, what="the refund")
+
+        assert shop.calls.index("release") < shop.calls.index("refund")
 
 
 @pytest.mark.sampled(1)
