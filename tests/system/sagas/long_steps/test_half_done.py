@@ -1,5 +1,6 @@
 """A long step that has done a part of its work meets a lookup, a savepoint, a limit or a restart (S3, S4, S5, S12)."""
 
+import asyncio
 import os
 import signal
 
@@ -32,14 +33,11 @@ async def test_step_is_parked_if_its_lookup_may_accept_a_part(fleet):
     fleet.instance.cause("bug")
 
     await fleet.start_order(half_done.migrate_with_lookup)
+    async with asyncio.timeout(BOUND_S):
+        while not (letters := (await fleet.handle.get()).dead_letters):
+            await pause(0.1)
 
-    async def dead_letters():
-        return (await fleet.handle.get()).dead_letters
-
-    await eventually(dead_letters, what="the dead letter", bound_s=BOUND_S)
-    (letter,) = await dead_letters()
-
-    assert "whole=True" in letter.last_error
+    assert "whole=True" in letters[0].last_error
     assert fleet.instance.stored_chunks() == list(range(TROUBLED_CHUNK))
 
 

@@ -364,7 +364,7 @@ class CaseRunner:
                         reason="read",
                     )
                 )
-            elif self._was_only_rejected(letter):
+            elif _direction(letter) == ACTION and self._was_only_rejected(letter):
                 self._resolved.add((letter.saga_id, letter.step))
                 await operator.ResolveDeadLetter(
                     operator_service_pb2.ResolveDeadLetterRequest(
@@ -376,6 +376,8 @@ class CaseRunner:
             else:
                 # `_retry_may_double` has ruled out that a call with `Guarantee.NONE` took effect.
                 is_forced = not self.script.relies_on_key(letter.saga_id, letter.step, _direction(letter))
+                # A compensation after a refused attempt is allowed, so that the world's check shows what it removes.
+                is_forced |= _direction(letter) != ACTION and letter.reason == letter.REASON_OUTCOME_UNKNOWN
                 await operator.RetryDeadLetter(
                     operator_service_pb2.RetryDeadLetterRequest(
                         dead_letter_id=letter.dead_letter_id, reason="the fault is lifted", forced=is_forced
