@@ -2,8 +2,7 @@
 
 ABANDONED = "which still took effect"
 WITHDRAWN = "which was withdrawn"
-OVERTAKEN = "began a call although"
-INTERRUPTING = "ended during step"
+INTERRUPTING = "would abandon the steps after it"
 
 
 def differences(expected, observed):
@@ -32,7 +31,6 @@ def report_differences(expected, observed):
     """Each report must name a real mistake, and a saga that commits must report each kind of mistake."""
     mistakes = {
         ABANDONED: expected.abandoned,
-        OVERTAKEN: expected.overtaken,
         WITHDRAWN: expected.lost,
         INTERRUPTING: expected.interrupting,
     }

@@ -43,8 +43,7 @@ class Expected:
         calls: The name, outcome count, time and margin of each attempt that finds its service up.
         compensated: The names of the nodes that were undone.
         abandoned: The steps that keep their effect, although the program has cancelled them.
-        overtaken: The early waits that were over, and had not ended, when a step began.
-        interrupting: The early waits that ended during the outage of a step past the point of no return.
+        interrupting: The deadline, if it has stopped the program past the point of no return.
         lost: The withdrawn steps whose effects would have stayed.
         spared: The other withdrawn steps. Running and undoing them would only have taken time.
     """
@@ -53,7 +52,6 @@ class Expected:
     calls: list = field(default_factory=list)
     compensated: list = field(default_factory=list)
     abandoned: list = field(default_factory=list)
-    overtaken: set = field(default_factory=set)
     interrupting: set = field(default_factory=set)
     lost: list = field(default_factory=list)
     spared: list = field(default_factory=list)
@@ -264,7 +262,6 @@ class PlainBackend:
                 await self._let_waits_end()
         for step in steps:
             if step.has_effect and not step.compensation:
-                self._note_overtaken()
                 step.compensation = asyncio.Task(self._attempt(step.node))
             if step.compensation:
                 await asyncio.shield(step.compensation)
@@ -274,7 +271,7 @@ class PlainBackend:
             await asyncio.sleep(QUIET_S / 3)  # The caller goes on before `_advance` begins a step.
 
     async def wait(self, node):
-        is_early = not (node.past_pivot or self._is_past_pivot)
+        is_early = not (node.past_pivot or node.kind == "sleep" or self._is_past_pivot)
         wait = Wait(node, asyncio.get_running_loop().create_future(), is_early)
         self._waits.append(wait)
         self._advance_soon()
@@ -309,7 +306,14 @@ class PlainBackend:
         self._attempt_count += 1
         await self._clock.sleep(node.seconds)
         self._attempt_count -= 1
+        self._race_expired_waits()
         self._advance_soon()
+
+    def _race_expired_waits(self):
+        """After an outcome, a wait that has timed out no longer yields to the later steps."""
+        ending = next(self._endings(), None)
+        if ending is not None and ending.value is None:
+            ending.wait.is_early = False
 
     async def _enqueue(self, delay_s, name, value):
         await self._clock.sleep(delay_s)
@@ -334,8 +338,6 @@ class PlainBackend:
         elif not self._begin_steps() and not self._attempt_count:
             self._clock.margin_s += SUSPENSION_S
             self._clock.note_event()
-            if any(step.is_running for step in self._steps):
-                self._expected.interrupting.add(ending.wait.node.signal or ending.wait.node.name)
             self._end(ending)
 
     def _endings(self):
@@ -348,6 +350,11 @@ class PlainBackend:
     def _end(self, ending):
         self._queue.remove((ending.name, ending.value))
         ending.wait.outcome.set_result(ending.value)
+        self._race_expired_waits()
+        owed = [step for step in self._steps if not (step.task.done() or step.is_cancelled)]
+        is_owing = any(step.node.kind not in HARMLESS and step is not self._pivot for step in owed)
+        if ending.name == "deadline" and self._pivot and is_owing and not ending.wait.node.past_pivot:
+            self._expected.interrupting.add(ending.name)
         self._advance_soon()
 
     def _begin_steps(self):
@@ -368,7 +375,6 @@ class PlainBackend:
 
         for step in steps:
             step.begun.set()
-            self._note_overtaken()
             self._advance_soon()
         return bool(steps)
 
@@ -378,8 +384,3 @@ class PlainBackend:
         # Once nothing runs, nothing will clean up, and amends fails the run. The oracle goes on to list every mistake.
         is_busy = self._attempt_count or any(other.is_running for other in self._steps)
         return step.is_running or (step.has_effect and not step.is_cleaned_up and is_busy)
-
-    def _note_overtaken(self):
-        if self._pivot is not None:
-            early = [ending.wait.node for ending in self._endings() if ending.wait.is_early]
-            self._expected.overtaken.update(node.signal or node.name for node in early)

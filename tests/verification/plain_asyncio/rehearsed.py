@@ -107,7 +107,7 @@ def schedule_events(rehearsal, handle, program):
 async def send(handle, number, time_s, name):
     await asyncio.sleep(time_s)
     with suppress(SignalNotExpectedError):
-        await handle.signal(name, Event(number))
+        await handle.signal(name, Event(number), raise_if_ignored=False)  # Plain asyncio refuses no signal.
 
 
 async def abort(handle, time_s):

@@ -65,6 +65,24 @@ async def test_time_limit_stops_a_loop_of_payouts(shop, crossing, takes_s, is_sl
     assert shop.log.count("payout") == (2 if is_sleep else 3)
 
 
+@pytest.mark.parametrize(("past_pivot", "fault"), [(False, "interrupting-wait"), (True, None)])
+@on_virtual_time
+async def test_timer_from_before_the_pivot_cancels_later_work_only_if_it_says_so(shop, past_pivot, fault):
+    async def fulfil(saga):
+        await saga.retriable("invoice", shop.do("invoice", 4))
+        await saga.retriable("ship", shop.do("ship"))
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        timer = asyncio.create_task(saga.sleep("expiry", 2 * SECOND, past_pivot=past_pivot))
+        await saga.pivot("charge", shop.do("charge"))
+        work = asyncio.create_task(fulfil(saga))
+        await asyncio.wait([work, timer], return_when=asyncio.FIRST_COMPLETED)
+        work.cancel()
+
+    assert await shop.fault(flow) == fault
+
+
 @pytest.mark.parametrize("listener", ["past_pivot", "receive"])
 @on_virtual_time
 async def test_signal_stops_a_loop_of_payouts_if_its_wait_races_them(shop, listener):
