@@ -74,7 +74,7 @@ def release(function, *name, aliases=()):
     async def order(saga: RunningSaga) -> None:
         await saga.call(*name, step(1))
         await saga.call(*name, step(2))
-        await saga.compensate(name[0] if name else function)
+        await saga.compensate(name[0] if name else function, every=True)
         await saga.sleep("pause", MINUTE)
 
     return service, order
