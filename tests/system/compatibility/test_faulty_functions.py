@@ -21,6 +21,7 @@ async def resume(handle):
     return Saga.State.Name(saga.state)
 
 
+@pytest.mark.provokes("past-fault")
 async def test_saga_stops_only_before_new_damage(release_0_11_0, tmp_path, caplog):
     ledger_url = f"sqlite:///{tmp_path / 'ledger.db'}"
     await call_under(release_0_11_0, begin, ledger_url)
@@ -34,4 +35,6 @@ async def test_saga_stops_only_before_new_damage(release_0_11_0, tmp_path, caplo
 
     committed = [saga_id for saga_id, end in ends.items() if end == "STATE_COMMITTED"]
     assert calls == {saga_id: ["ship"] for saga_id in committed}
-    assert all((f"check saga {saga_id}," in caplog.text) != saga_id.startswith("given_up") for saga_id in committed)
+    assert all(
+        (f"[past-fault] (saga {saga_id})" in caplog.text) != saga_id.startswith("given_up") for saga_id in committed
+    )
