@@ -113,11 +113,12 @@ def test_card_is_charged_once(checkout, mock, faults):
     ("later", "edits", "refunds"),
     [
         (LOST, {}, ["pi_1"]),
-        (LOST, {"if never_connected(error):": "if True:"}, []),
+        (LOST, {"if never_connected(error):": "if True:"}, ["pi_1"]),
+        (LOST, {"if never_connected(error):": "if True:", 'TryLater("Stripe is unr': 'Rejected("Stripe is unr'}, []),
         (429, {}, ["pi_1"]),
         (429, {"max_network_retries=0": "max_network_retries=2"}, []),
     ],
-    ids=["lost replies", "mistaken TryLater", "rate limit", "mistaken retries"],
+    ids=["lost replies", "TryLater for any connection error", "mistaken Rejected", "rate limit", "mistaken retries"],
 )
 def test_cancellation_after_a_lost_reply_refunds_only_without_the_mistakes(checkout, mock, later, edits, refunds):
     saga = checkout(chain([LOST], repeat(later)), edits=edits, cancels=True)
