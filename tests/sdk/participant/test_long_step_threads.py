@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
@@ -137,18 +136,19 @@ def in_a_pool_that_is_not_joined(lane):
 async def test_stop_of_parallel_work_waits_for_the_last_piece_of_each_thread(tmp_path, parallel):
     began = threading.Event()
     is_aborted = threading.Event()
+    has_rolled_back = threading.Event()
     written = []
 
     def slow_piece():
         began.set()
         is_aborted.wait(BOUND_S)
-        time.sleep(1.5)
+        has_rolled_back.wait(1.5)  # A rollback that does not wait for this piece ends long before.
         written.append("last piece")
 
     def lane(number):
         if number == 0:
-            yield from repeat(partial(time.sleep, 0.01))
-        yield partial(time.sleep, 0.01)
+            yield from repeat(partial(has_rolled_back.wait, 0.01))
+        yield partial(has_rolled_back.wait, 0.01)
         yield slow_piece
 
     hosting, provision = provisioning(parallel(lane), heartbeat_s=2)
@@ -159,6 +159,7 @@ async def test_stop_of_parallel_work_waits_for_the_last_piece_of_each_thread(tmp
         is_aborted.set()
         result = await handle.wait()
         assert written == ["last piece"]
+        has_rolled_back.set()
 
     assert isinstance(result, Compensated)
     assert not result.unproven
