@@ -1,7 +1,7 @@
 """Compares what a saga function did, and what amends said about it, with the oracle."""
 
 ABANDONED = "which still took effect"
-WITHDRAWN = "which was withdrawn"
+CANCELLED = "[cancelled-effect]"
 INTERRUPTING = "would abandon the steps after it"
 
 
@@ -31,7 +31,7 @@ def report_differences(expected, observed):
     """Each report must name a real mistake, and a saga that commits must report each kind of mistake."""
     mistakes = {
         ABANDONED: expected.abandoned,
-        WITHDRAWN: expected.lost,
+        CANCELLED: expected.endangered,
         INTERRUPTING: expected.interrupting,
     }
     for report in observed.reports:

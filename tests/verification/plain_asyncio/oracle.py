@@ -2,7 +2,8 @@
 
 The oracle adds only these documented rules to asyncio:
 
-* Cancelling a step does not interrupt its attempt. It ends the retries, unless the step is retriable.
+* Cancelling a step does not interrupt its attempt. It ends the retries, unless the step is retriable, or is a
+  reminder after the pivot.
 * The pivot waits for all running steps. A step that may pay waits until a cancelled `try_call` is cleaned up.
 * A savepoint that fails or is cancelled cancels its tasks, and is undone. No step begins until a cancelled one is.
 * A wait that is over ends before an unsent step is withdrawn.
@@ -44,8 +45,7 @@ class Expected:
         compensated: The names of the nodes that were undone.
         abandoned: The steps that keep their effect, although the program has cancelled them.
         interrupting: The deadline, if it has stopped the program past the point of no return.
-        lost: The withdrawn steps whose effects would have stayed.
-        spared: The other withdrawn steps. Running and undoing them would only have taken time.
+        endangered: The steps that must succeed, and that the program has cancelled past the point of no return.
     """
 
     result: object = None
@@ -53,8 +53,7 @@ class Expected:
     compensated: list = field(default_factory=list)
     abandoned: list = field(default_factory=list)
     interrupting: set = field(default_factory=set)
-    lost: list = field(default_factory=list)
-    spared: list = field(default_factory=list)
+    endangered: list = field(default_factory=list)
 
 
 @dataclass
@@ -208,14 +207,13 @@ class PlainBackend:
                 expected.compensated.append(step.node.name)
             if step.has_effect and step.is_cancelled and not step.compensation:
                 expected.abandoned.append(step.node.step)
-            if step.task.cancelled():
-                withdrawn = expected.lost if step.is_lasting else expected.spared
-                withdrawn.append(step.node.step)
+            if step.is_cancelled and step.is_lasting:
+                expected.endangered.append(step.node.step)
         return None if self._clock.has_tie else expected
 
     async def call(self, node, seen_count):
         is_always_sent = node.kind in HARMLESS or (node.kind == "retriable" and self._is_past_pivot)
-        is_lasting = node.kind == "reminder" or (node.kind == "call" and self._is_past_pivot)
+        is_lasting = node.kind == "call" and self._is_past_pivot
         step = Step(node, is_lasting=is_lasting, is_stoppable=not is_always_sent)
         step.task = asyncio.Task(self._execute(step, seen_count))
         self._steps.append(step)
@@ -293,14 +291,15 @@ class PlainBackend:
         await self._attempt(node)
 
     async def _outage(self, step):
-        step.is_stoppable = step.node.kind not in IRREVERSIBLE
+        is_due = step.node.kind == "reminder" and self._is_past_pivot
+        step.is_stoppable = step.node.kind not in IRREVERSIBLE and not is_due
         slow_time_s = now_s() + SLOW_STEP_S + self._clock.margin_s
         is_cancelled_early = step.is_cancelled
         try:
             await self._clock.sleep(step.node.outage_s)
         finally:
             is_cancelled_early |= step.is_cancelled and now_s() < slow_time_s
-            self._clock.has_tie |= is_cancelled_early and step.node.kind in HARMLESS
+            self._clock.has_tie |= is_cancelled_early and step.node.kind in HARMLESS and not is_due
 
     async def _attempt(self, node):
         self._attempt_count += 1

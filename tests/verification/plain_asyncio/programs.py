@@ -124,12 +124,10 @@ class Program:
     @property
     def follows_the_guides(self):
         """Whether every race compensates its losers, and every spanning wait says that it spans the pivot."""
-        racers = [node for race in self.nodes if race.kind == "race" for node in race.walk()]
         late_racers = [node for race in self.after_pivot.walk() if race.kind == "race" for node in race.walk()]
         return (
             self.deadline is None
             and all(node.kind not in ("careless_race", "careless_batch") for node in self.nodes)
-            and not any(node.kind == "reminder" and node.outage_s for node in racers)  # It needs `try_call`.
             and all(node.kind != "call" for node in late_racers)  # It has no compensation there.
             and all(branch.children[0].past_pivot for branch in self.spanning)
         )

@@ -58,3 +58,14 @@ def repeated_call_without_guarantee(comparison):
     before = Counter((each.step, each.direction) for each in comparison.before.attempts if each.step in names)
     after = Counter((each.step, each.direction) for each in comparison.after.attempts if each.step in names)
     return any(0 < count < before[call] for call, count in after.items())
+
+
+def cancels_call_past_the_pivot(comparison):
+    return any("[cancelled-effect]" in report for report in comparison.after.reports)
+
+
+def withdrew_reminder(comparison):
+    """Whether the earlier release warned that it had withdrawn a step with `compensation=False`."""
+    reminders = [f"'{node.step}'" for node in comparison.program.nodes if node.kind == "reminder"]
+    withdrawals = [report for report in comparison.before.reports if "[withdrawn-call]" in report]
+    return any(name in report for name in reminders for report in withdrawals)

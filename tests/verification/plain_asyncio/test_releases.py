@@ -59,6 +59,18 @@ CHARGES_ONCE = "tests/sdk/testing/test_lost_replies.py::test_python_step_is_repe
 ACCEPTED_SINCE = {
     RELEASE_0_11_0: [
         Fix(
+            "A `call` that was cancelled after the pivot was lost, or took effect beside its fallback.",
+            situations.cancels_call_past_the_pivot,
+            dict.fromkeys(("state", "effects", "outcomes", "end_s", "warnings"), ne),
+            test="tests/sdk/functions/runs/test_abandoned_steps.py::test_cancelled_call_past_the_pivot_stops_its_fallback",
+        ),
+        Fix(
+            "A cancelled step with nothing to undo was lost after the pivot, and got a warning before it.",
+            situations.withdrew_reminder,
+            dict.fromkeys(("effects", "end_s", "warnings"), ne),
+            test="tests/sdk/functions/runs/test_lost_work.py::test_step_that_says_whether_it_must_run_gets_no_warning",
+        ),
+        Fix(
             "A call with `Guarantee.NONE` that may have run was sent again.",
             situations.repeated_call_without_guarantee,
             dict.fromkeys(("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "end_s"), ne),
