@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from amends import Committed, Compensated, Rejected, RunningSaga, Service, StepFailed, TryLater, current_step
-from amends.testing import Rehearsal, run
+from amends.testing import OperatorRequiredError, Rehearsal, run
 
 pytestmark = [pytest.mark.unit, pytest.mark.virtual_time]
 
@@ -93,11 +93,13 @@ def test_refusal_after_a_long_outage_is_clean_unless_an_attempt_hung(has_compens
         await saga.call(hosting.create("corrupt", 0))
         await saga.call(hosting.restore("corrupt"))
 
-    result = hosting.result_of(provision)
-
-    if hung_attempt:
-        assert result.unproven
+    if hung_attempt and has_compensation:  # The hung handler may have finished what the lookup finds.
+        with pytest.raises(OperatorRequiredError, match="restore OUTCOME_UNKNOWN"):
+            hosting.result_of(provision)
+    elif hung_attempt:
+        assert hosting.result_of(provision).unproven
     else:
+        result = hosting.result_of(provision)
         assert isinstance(result, Compensated)
         assert (result.reason, result.unproven) == ("CORRUPT", False)
         assert hosting.databases == {}
@@ -137,7 +139,7 @@ def test_task_that_undoes_its_own_step_leaves_no_doubt_about_another_task(has_co
     assert hosting.databases == {"sound": WHOLE}
 
 
-def test_undo_by_the_task_that_started_both_steps_is_unproven():
+def test_undo_by_the_task_that_started_both_steps_waits_for_the_long_one():
     hosting = Hosting()
 
     async def provision(saga: RunningSaga) -> None:
@@ -152,4 +154,5 @@ def test_undo_by_the_task_that_started_both_steps_is_unproven():
         await saga.compensate("create")
         await restored
 
-    assert hosting.result_of(provision).unproven
+    assert not hosting.result_of(provision).unproven
+    assert hosting.databases == {}

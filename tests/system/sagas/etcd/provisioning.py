@@ -13,7 +13,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
-from amends import Codes, Guarantee, Rejected, Retry, RunningSaga, Service, method
+from amends import Codes, Guarantee, OnUnknown, Rejected, Retry, RunningSaga, Service, method
 
 # The proto is not in tests/protos, because etcd's names break the lint rules there.
 with tempfile.TemporaryDirectory() as output, pytest.MonkeyPatch.context() as patch:
@@ -34,6 +34,7 @@ RoleDelete = method(rpc.AuthServicer.RoleDelete, pb.RoleName, pb.Reply)
 DELAY = timedelta(milliseconds=10)
 OPTIONS = {
     "guarantee": Guarantee.KEY,
+    "on_unknown": OnUnknown.COMPENSATE,  # The names are new, so no other owner can have them.
     "retry": Retry(initial_delay=DELAY, maximum_attempts=3),
     "compensation_retry": Retry(initial_delay=DELAY, maximum_refusal_count=2),
 }

@@ -87,6 +87,8 @@ def _compensated(graph: Graph, facts: Facts, truths: Sequence[Truth]) -> Iterato
             yield f"S4: compensated, but {step.name} was undone more often than it happened"
     proven = scenario.guarantee is Guarantee.BARRIER and not (scenario.settle or scenario.rolls or facts.forced)
     may_skip_barrier = scenario.undoes_by_id and scenario.at_most_once
+    # After an operator's HAPPENED, a barrier that ignores its terms runs the undo without a look at its row.
+    may_skip_barrier |= scenario.ignores_terms and any(facts.excused)
     if facts.unproven and proven and not may_skip_barrier:
         yield "S4: marked unproven although a barrier proves everything"
 
