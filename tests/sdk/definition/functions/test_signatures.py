@@ -9,7 +9,7 @@ import pytest
 from pydantic import Field, SecretStr
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from amends import AmendsError, DefinitionError, Guarantee, Retry, RunningSaga, Saga, Service
+from amends import AmendsError, DefinitionError, Guarantee, Retry, RunningSaga, Saga, Service, not_
 from amends._client.handle import unpack
 from amends._definition.services import BarrierDatabase
 from amends._operator.payloads import pack_payload, payload_json, pool_of
@@ -274,7 +274,7 @@ def test_declared_saga_takes_the_defaults_of_a_step_unless_it_overrides_them(dec
     step = service().step(is_free, retry=Retry(maximum_attempts=2), **declared)
     trip = Saga("signatures", input=Stay)
     trip.step("default", step("Oslo"))
-    trip.step("own", step("Oslo"), retry=Retry(maximum_attempts=3), compensation=step("Rome"))
+    trip.step("own", step("Oslo"), retry=Retry(maximum_attempts=3), compensation=step("Rome"), rejected_if=not_)
     trip.poll("poll", step("Oslo"), until=lambda free: free)
 
     steps = [(step.kind, step.action.retry.maximum_attempts) for step in trip.definition().steps]
