@@ -3,7 +3,7 @@
 import asyncio
 import traceback
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -17,6 +17,7 @@ from amends.errors import (
     PastPointOfNoReturnError,
     ReplyTimeoutError,
     SagaNotFoundError,
+    SignalConflictError,
     SignalNotExpectedError,
     SignalRefusedError,
 )
@@ -214,10 +215,11 @@ class Family:
                 for number in (*range(int(count)), 0):
                     payload = Result(mix(name, 0 if has_ids else number))
                     event_id = f"{name}-{number}" if has_ids else ""
-                    if number and saga.saga_id == self.case.name:
-                        await self._handle.signal(SIGNAL, payload, event_id=event_id)
-                    else:
-                        await self._host.client.signal(saga.saga_id, SIGNAL, payload, event_id=event_id)
+                    uses_handle = number and saga.saga_id == self.case.name
+                    send = self._handle.signal if uses_handle else partial(self._host.client.signal, saga.saga_id)
+                    # Without ids, the coordinator cannot tell a repeat from a second event.
+                    with nullcontext() if has_ids else suppress(SignalConflictError):
+                        await send(SIGNAL, payload, event_id=event_id)
                 self._signalled.add((saga.saga_id, name))
 
     async def _ask(self, saga, value):
