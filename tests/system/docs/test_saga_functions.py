@@ -127,7 +127,7 @@ POLL_FOR_DAYS = """
 import asyncio
 from datetime import timedelta
 
-from amends import RunningSaga, StepRejected, TryLater
+from amends import RunningSaga, StepGivenUp, TryLater
 from amends.testing import Rehearsal, run
 from backorders import Wanted, available, backorder, restock, supplier
 from store import store
@@ -142,7 +142,7 @@ async def other_ways(saga: RunningSaga, sku: str) -> None:
     await saga.call(require_stock(sku))
     try:
         await saga.call(restock(Wanted("unicorn")), read_only=True)
-    except StepRejected:
+    except StepGivenUp:
         print("gave up")
 
 async def main():
