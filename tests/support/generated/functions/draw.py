@@ -84,6 +84,7 @@ class FunctionDice(Dice):
         is_async = program.definition != "blocking"
         is_final = any(isinstance(each, Call) and each.form in ("pivot", "retriable") for each in program.body)
         codes = syntax.BLOCKING_FAULTS + (syntax.ASYNC_FAULTS + ("cancelled-effect",) * is_final) * is_async
+        codes += syntax.SIGNAL_FAULTS * (program.definition not in ("plain", "locked"))
 
         mistake = syntax.Mistake("mistake", self.choice(codes))
         body = (*program.body, mistake) if mistake.code == "cancelled-effect" else (mistake, *program.body)

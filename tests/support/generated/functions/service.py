@@ -624,6 +624,16 @@ class Interpreter:
         await asyncio.sleep(0)
         task.cancel()
 
+    async def _make_unread_event_value(self, name):
+        assert await self._receive_event(name)
+
+    async def _make_compared_event(self, name):
+        assert await self._receive_event(name) != "reject"
+
+    async def _receive_event(self, name):
+        await self._read(Task(f"{name}_ids_ask_1"))
+        return await self._saga.receive(Signal(SIGNAL, Result))
+
     async def _make_asyncio_timer(self, name):
         async with asyncio.timeout(LONG.total_seconds()):
             await self._saga.sleep(name, timedelta(seconds=20))

@@ -101,7 +101,8 @@ class Runs:
 
     def signal(self, name, amount):
         payload = packed(DoRequest(amount=amount))
-        return self.rpcs.SignalSaga(pb.SignalSagaRequest(saga_id=self.ids["saga_id"], step=name, payload=payload))
+        request = pb.SignalSagaRequest(saga_id=self.ids["saga_id"], step=name, payload=payload, event_id=str(amount))
+        return self.rpcs.SignalSaga(request)
 
     async def next_history(self):
         await self.launched()

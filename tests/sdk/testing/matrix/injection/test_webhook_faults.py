@@ -133,20 +133,21 @@ def test_the_sample_keeps_the_faults_of_a_scenario_with_a_list_of_webhooks():
 
 
 @pytest.mark.parametrize(("fault", "has_ordered"), [("signal-after-timeout", False), ("signal-during-next-call", True)])
-def test_a_function_acknowledges_a_plain_signal_that_comes_just_too_late(fault, has_ordered):
+@pytest.mark.parametrize("opts_out", [False, True])
+def test_a_signal_that_comes_just_too_late_is_acknowledged_only_if_its_sender_opts_out(fault, has_ordered, opts_out):
     acknowledged = []
 
     async def deliver(client, world, saga_id, status):
         had_order = bool(world.ordered)
         with suppress(SignalNotExpectedError):
-            await client.signal(saga_id, "payment", Payment(status))
+            await client.signal(saga_id, "payment", Payment(status), raise_if_ignored=False if opts_out else None)
             acknowledged.append(had_order)
 
     matrix = matrix_of(Webhook(deliver, "pending", "paid"), RacingShop().saga, world=RacingShop)
     case = matrix.case(f"racing/payment-1/signal/{fault}")
     acknowledged.clear()
     assert matrix.run(case).end == "COMMITTED"
-    assert acknowledged == [has_ordered, True]
+    assert acknowledged == ([has_ordered, True] if opts_out else [])
 
 
 class ProviderShop(Shop):

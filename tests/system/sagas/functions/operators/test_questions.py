@@ -28,7 +28,9 @@ async def test_ask_prints_the_reply_and_has_an_exit_code_for_each_failure(node, 
         assert "needs an event id" in (await submit(browser, form, payload='"from the console"')).text
         sent = await submit(browser, form, payload='"from the console"', event_id="bob")
         assert sent.is_success
-        assert json.loads(await ask("bob"))["guest"] == "from the console"
+        assert "another value" in await ask("bob", 1)
+        reply = await cli("""saga ask s buy --payload '"from the console"' --event-id bob --timeout 1m""")
+        assert json.loads(reply)["guest"] == "from the console"
         assert "reply to buy" in (await browser.get("/sagas/s")).text
         assert "reply to buy" in await cli("saga get s --step buy__reply_1")
         assert "base64" not in await cli("saga get s --json")
@@ -38,10 +40,11 @@ async def test_ask_prints_the_reply_and_has_an_exit_code_for_each_failure(node, 
         assert "gets no reply" in await ask("ignored", 4)
 
 
-async def test_operator_learns_that_a_signal_without_a_value_was_a_repeat(node, cli, browser):
+async def test_operator_is_not_told_that_a_possible_repeat_was_accepted(node, cli, browser, monkeypatch):
+    monkeypatch.setattr("amends_coordinator.grpc_api.servicers.saga_service.SIGNAL_WAIT_S", 0.1)
     await node.client.start(questions.sell(), saga_id="s")  # Without a worker, the signal stays queued.
 
-    assert "earlier" not in await cli("saga signal s cancel")
-    assert "accepted earlier" in await cli("saga signal s cancel")
+    assert "signal accepted" in await cli("saga signal s cancel")
+    assert "may or may not take the signal" in await cli("saga signal s cancel", 1)
     form = await browser.get(link(await browser.get("/sagas/s"), "Signal cancel"))
-    assert "already has this signal" in (await submit(browser, form, payload="{}")).text
+    assert "may or may not take the signal" in (await submit(browser, form, payload="{}")).text
