@@ -8,6 +8,7 @@ from collections import Counter
 from tests.verification.plain_asyncio.programs import READS
 
 UNKNOWN_FAULTS = ("lost_request", "lost_reply", "hang")
+REFUSALS = ("ALREADY_EXISTS", "FAILED_PRECONDITION")
 
 
 def believes_stale_answer(comparison):
@@ -69,3 +70,19 @@ def withdrew_reminder(comparison):
     reminders = [f"'{node.step}'" for node in comparison.program.nodes if node.kind == "reminder"]
     withdrawals = [report for report in comparison.before.reports if "[withdrawn-call]" in report]
     return any(name in report for name in reminders for report in withdrawals)
+
+
+def compensated_after_refusal(comparison):
+    """Whether only the earlier release compensated a step that had a refused attempt."""
+    before = comparison.before.attempts_by_call("compensation")
+    after = comparison.after.attempts_by_call("compensation")
+    actions = comparison.after.attempts_by_call("action")
+    refused = {call for call, attempts in actions.items() if any(each.status_code in REFUSALS for each in attempts)}
+    return comparison.after.needs_operator and any(call in before and call not in after for call in refused)
+
+
+def called_unproven_child(comparison):
+    """Whether an unproven saga has rolled back together with a child that was not tried."""
+    has_child = any(node.saga and node.kind != "try_call" for node in comparison.program.nodes)
+    rolled_back = set(comparison.after.rollback_times_s)
+    return has_child and comparison.after.unproven and rolled_back > {"program"}

@@ -71,6 +71,18 @@ ACCEPTED_SINCE = {
             test="tests/sdk/functions/runs/test_lost_work.py::test_step_that_says_whether_it_must_run_gets_no_warning",
         ),
         Fix(
+            "A compensation after a refused attempt could delete another owner's resource.",
+            situations.compensated_after_refusal,
+            dict.fromkeys(("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "end_s"), ne),
+            test="tests/sdk/functions/test_named_resources.py::test_delete_after_a_conflict_needs_consent",
+        ),
+        Fix(
+            "A function went on after a child whose effect could remain.",
+            situations.called_unproven_child,
+            dict.fromkeys(("state", "reason", "needs_operator", "effects", "outcomes", "end_s"), ne),
+            test="tests/sdk/functions/test_assumptions.py::test_fallback_follows_only_a_child_whose_rollback_is_proven",
+        ),
+        Fix(
             "A call with `Guarantee.NONE` that may have run was sent again.",
             situations.repeated_call_without_guarantee,
             dict.fromkeys(("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "end_s"), ne),
