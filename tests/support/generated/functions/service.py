@@ -595,8 +595,8 @@ class Interpreter:
         self._application.reserve(Task(name))
 
     async def _make_shared_step_name(self, name):
-        await self._reserve(name)
-        await self._reserve(name, f"{name}_2")
+        for effect in (name, f"{name}_2"):
+            await self._call(Call(name, "call"), name, effect)
         await self._saga.compensate(name)
 
     async def _make_savepoint_not_entered(self, name):
