@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from amends import Compensated
+from amends import Committed, Compensated, Rejected, RunningSaga, Service, SignalConflictError, SignalNotExpectedError
 from amends_coordinator.core.model.added_steps import AddStep, EndRun
 from amends_coordinator.engine.commands import CommandRunner
 from tests.support.scenarios import races
@@ -67,6 +67,57 @@ async def test_function_reacts_through_a_node_that_does_not_own_it(signal_after,
             await assert_reactions_while_packing(cancelled, paid)
 
     assert relayed >= {("cancelled", "RunRejection"), ("paid", "receipt")}
+
+
+late = Service("races.Late", barrier=False)
+
+
+@late.saga(timeout=races.HOUR, signals={"cancel": Note, "close": Note})
+async def ship_despite_cancel(saga: RunningSaga, note: Note) -> None:
+    async def listen():
+        await saga.wait_for("cancel", Note, past_pivot=note.text == "races")
+        raise Rejected("cancelled", reason="CANCELLED")
+
+    async with asyncio.TaskGroup() as group:
+        listener = group.create_task(listen())
+        await saga.pivot("charge", races.work(Note("charge")))
+        await saga.retriable("ship", races.work(Note("ship")))
+        await saga.wait_for("close", Note)
+        listener.cancel()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("listener", ["races", "yields"])
+async def test_late_cancel_is_refused_at_every_node(listener, postgres_ledger, tmp_path):
+    async with (
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as owner,
+        in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as other,
+        races.serving_steps(owner.address),
+        serving("functions", late, other.address),
+    ):
+        races.gates["s", "charge"] = asyncio.Event()
+        handle = await owner.client.start(ship_despite_cancel(Note(listener)), saga_id="s")
+        await called("s", "charge")
+
+        cancelling = asyncio.create_task(other.client.signal("s", "cancel", Note(), event_id="1"))
+        async for saga in handle.watch():
+            if any(intent.step == "cancel-queued-1" for intent in saga.intents):
+                break
+        races.open_gates()
+
+        with pytest.raises(SignalNotExpectedError, match="too late"):
+            await cancelling
+        with pytest.raises(SignalNotExpectedError, match="too late"):
+            await handle.signal("cancel", Note(), event_id="1")
+        with pytest.raises(SignalConflictError):
+            await handle.signal("cancel", Note("another value"), event_id="1")
+
+        await handle.signal("close", Note())
+        end = await handle.wait(BOUND)
+
+    assert isinstance(end, Committed)
+    assert end.untaken_signals == ("cancel",)
+    assert calls["s"] == ["charge", "ship"]
 
 
 async def test_shared_poll_sees_an_outcome_that_another_node_records(relayed, postgres_ledger, tmp_path, monkeypatch):
