@@ -86,3 +86,8 @@ def called_unproven_child(comparison):
     has_child = any(node.saga and node.kind != "try_call" for node in comparison.program.nodes)
     rolled_back = set(comparison.after.rollback_times_s)
     return has_child and comparison.after.unproven and rolled_back > {"program"}
+
+
+def warned_of_wait_past_the_pivot(comparison):
+    texts = ("began a call although its wait", "when the earlier wait")
+    return any(text in report for report in comparison.before.reports for text in texts)

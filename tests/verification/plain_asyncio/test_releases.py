@@ -94,6 +94,12 @@ ACCEPTED_SINCE = {
             {"warnings": lambda old, new: len(old) > len(new), "check_status": gt},
             test=CHARGES_ONCE,
         ),
+        Fix(
+            "A timer from before the pivot did not stop the later steps, or expired a paid order with only a warning.",
+            situations.warned_of_wait_past_the_pivot,
+            dict.fromkeys(("state", "needs_operator", "effects", "outcomes", "end_s", "warnings"), ne),
+            test="tests/sdk/functions/runs/test_waits_past_the_pivot.py::test_time_limit_stops_a_loop_of_payouts",
+        ),
     ]
 }
 """The intended differences from the previous release. `gt` lets a time, a set or a flag only decrease, `lt` increase.
