@@ -64,6 +64,7 @@ class QueueSummary(Struct, frozen=True, kw_only=True):
         reply_time: The last reply to a call of this method, through any node that has the same instances.
         rate: The replies to this node per second.
         instance_id: One of the participant's instances, or "". Each embedded node has an instance of its own.
+        has_unanswered: An attempt of this node has gone unanswered since the participant's last reply.
     """
 
     name: QueueName
@@ -74,6 +75,7 @@ class QueueSummary(Struct, frozen=True, kw_only=True):
     reply_time: Instant | None
     rate: float
     instance_id: str
+    has_unanswered: bool = False
 
 
 class Retries(NamedTuple):

@@ -9,7 +9,7 @@ While calls wait, each node publishes one `QueueSummary` per queue and reads tho
 * Silence. A call that waits for a limit has no replies of its own, so it needs those that the other nodes get.
 * Reports. `engine.waits` tells a queue that moves from one that does not.
 
-Nothing is tracked until the first call has had to wait.
+Nothing is tracked until the first call has had to wait, or has gone unanswered.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class QueueProgress:
         self._clock = clock
         self._directory = directory
         self._heard_times: dict[str, Instant] = {}  # by participant
-        self._ended_times: dict[str, Instant] = {}  # the end of each participant's last attempt
+        self._unanswered_times: dict[str, Instant] = {}  # by participant, until its next reply
         self.records: dict[QueueName, _Record] = {}
         self.own: list[QueueSummary] = []
         self.of_peers: list[QueueSummary] = []
@@ -110,10 +110,11 @@ class QueueProgress:
         if answer.full_limit:
             return
         record.turn_time = now
-        self._note_end(name.participant, now)
         if got_reply(answer):
             record.reply_count += 1
             self._note_reply(name, now)
+        elif not answer.others_answered:
+            self._unanswered_times[name.participant] = now
 
     def excuse(self, name: QueueName) -> None:
         """Count a queue as moving, because it waits for a hold, a rate or a busy total limit, and not in vain."""
@@ -123,6 +124,8 @@ class QueueProgress:
         record = self._record(name, time)
         record.reply_time = max(time, record.reply_time or time)
         self._heard_times[name.participant] = max(time, self._heard_times[name.participant])
+        if self._unanswered_times.get(name.participant, time) <= time:
+            self._unanswered_times.pop(name.participant, None)
 
     def _record(self, name: QueueName, now: Instant) -> _Record:
         if name not in self.records:
@@ -136,11 +139,9 @@ class QueueProgress:
         return max(0, now - self._heard_times.get(participant, now))
 
     def has_unanswered(self, participant: str) -> bool:
-        """Whether an attempt at any node has ended since a participant's last reply, and so has had no reply."""
-        return self._ended_times.get(participant, 0) > self._heard_times.get(participant, 0)
-
-    def _note_end(self, participant: str, time: Instant) -> None:
-        self._ended_times[participant] = max(time, self._ended_times.get(participant, time))
+        """Whether an attempt at any node has gone unanswered since a participant's last reply."""
+        at_peers = (summary.has_unanswered for summary in self.of_peers if summary.name.participant == participant)
+        return participant in self._unanswered_times or any(at_peers)
 
     def limits_to_yield(self, queue: QueueKey) -> set[SharedLimit]:
         """Return the limits at which a call of another node goes before this queue."""
@@ -159,7 +160,7 @@ class QueueProgress:
         last_heard_time = max(self._heard_times.values(), default=now)
         if last_heard_time > now + LIFETIME_US:  # The clock was set back.
             self._heard_times.clear()
-            self._ended_times.clear()
+            self._unanswered_times.clear()
             self.records.clear()
         for name in waits:
             self._record(name, now)
@@ -180,6 +181,7 @@ class QueueProgress:
             reply_time=record.reply_time,
             rate=record.measure_rate(now),
             instance_id=min(self._instance_ids(name), default=""),
+            has_unanswered=name.participant in self._unanswered_times,
         )
 
     def observe(self, summaries: Iterable[QueueSummary]) -> None:
@@ -190,8 +192,6 @@ class QueueProgress:
         for summary in self.of_peers:
             if summary.reply_time and summary.instance_id in ("", *self._instance_ids(summary.name)):
                 self._note_reply(summary.name, summary.reply_time)
-            if summary.turn_time > summary.began_time:  # The two are equal until an attempt has ended.
-                self._note_end(summary.name.participant, summary.turn_time)
             if summary.wait is not None:
                 self._record(summary.name, now)  # The peer needs this node's replies.
                 self.has_work.set()

@@ -130,7 +130,8 @@ def _noted(work, event, saga):
     if isinstance(event, Reported):
         work = work._replace(has_checkpoint=True)
     if isinstance(event, ResolveDeadLetter) and saga.dead_letters.by_key[event.letter].step != LAUNCH:
-        work = work._replace(has_hung=False)  # The operator vouches for the step.
+        # The operator vouches for the step. In a rollback, that covers what its handler has done so far.
+        work = work._replace(has_hung=False, is_overtaken=work.is_overtaken and saga.failure is None)
     if not (isinstance(event, AttemptEnded) and saga.plan.by_name[event.step].action.heartbeat_us):
         return work
 
