@@ -1,7 +1,8 @@
 """Checks that `upgrade.patch` holds only upgrade steps.
 
-The patch may edit the code of examples, but no test, assertion or shown output. Each hunk's header ends with words from
-the changelog that name its step, as in `@@ -7,3 +7,3 @@ Declare the guarantee of a gRPC method`.
+The patch may edit the code of examples, and the programs that a test holds as text. It may edit no test, assertion or
+shown output. Each hunk's header ends with words from the changelog that name its step, as in
+`@@ -7,3 +7,3 @@ Declare the guarantee of a gRPC method`.
 """
 
 import re
@@ -9,6 +10,7 @@ import re
 from tests.support.docs.pages import BLOCK
 
 EXAMPLES = re.compile(r"README\.md|docs/.+\.md|participants/.+")
+PROGRAM = re.compile(r'^[A-Z_]+ = """\n(import|from) .*?^"""$', re.MULTILINE | re.DOTALL)
 HUNK_HEADER = re.compile(r"^@@ [^@]+ @@(.*)$", re.MULTILINE)
 ASSERTION = re.compile(r"^[+-].*\b(assert|pytest)\b.*$", re.MULTILINE)
 OUTPUT_LANGUAGES = {"console", "text"}
@@ -31,7 +33,7 @@ def hunk_problems(patch, changelog):
 
 def file_problems(path, before, after):
     """Yield why an upgrade step may not make this edit of a file."""
-    if not EXAMPLES.fullmatch(path):
+    if not EXAMPLES.fullmatch(path) and PROGRAM.sub("", before) != PROGRAM.sub("", after):
         yield f"an upgrade step may edit only examples, and {path} is none"
     elif shown_output(before) != shown_output(after):
         yield f"an upgrade step may not edit the output that {path} shows"
