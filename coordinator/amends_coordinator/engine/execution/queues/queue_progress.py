@@ -113,7 +113,7 @@ class QueueProgress:
         if got_reply(answer):
             record.reply_count += 1
             self._note_reply(name, now)
-        elif not answer.others_answered:
+        else:
             self._unanswered_times[name.participant] = now
 
     def excuse(self, name: QueueName) -> None:
