@@ -17,7 +17,7 @@ reserve = shop.transaction(services.reserve, rejects=(services.SoldOut, services
 reserve.compensate(services.release)
 set_status = shop.transaction(services.set_status)
 
-payments = Service("django_shop.Payments", barrier=False)
+payments = Service("django_shop.Payments", barrier=False, ignore_database_writes=True)
 provider = vendor.Client(settings.PAYMENT_API, timeout_s=10)
 
 

@@ -5,7 +5,6 @@ that the barrier lets in, refunds without checking that there was a debit. A wro
 """
 
 import asyncio
-import inspect
 import re
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -416,19 +415,16 @@ async def _refuse_through_http(refusal):
         await send_refused_request()
 
 
-TOTAL = "total_concurrency" if "total_concurrency" in inspect.signature(Service).parameters else "concurrency"
-"""Some tests replay a scenario on release 0.10.0, which has no total limit."""
-
 SERVICE_OPTIONS = {
     "barrier": {"guarantee": Guarantee.BARRIER},
     "rolling": {"guarantee": Guarantee.BARRIER},
     "upgraded": {"guarantee": Guarantee.KEY, "idempotency_window": timedelta(days=1), "aliases": ["generated.Former"]},
-    "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4), TOTAL: 4, "rate": 1_000},
+    "key": {"guarantee": Guarantee.KEY, "timeout": timedelta(seconds=4), "total_concurrency": 4, "rate": 1_000},
 }
 """The sagas' steps state the guarantee of the other services, and may state a stronger one."""
 
 LOW_LIMITS = {"concurrency": 1, "rate": 4}
-LOW_TOTAL_LIMITS = {TOTAL: 1, "rate": 4}
+LOW_TOTAL_LIMITS = {"total_concurrency": 1, "rate": 4}
 LIMITED_CALL_S = 0.3
 
 
@@ -453,7 +449,11 @@ def service_of(database, guard, *, declares=False, has_limits=False):
     is_transaction = declares and guard == "barrier"
     declare = partial(service.step, guarantee=Guarantee.KEY) if guard == "provider" else service.step
     declare_findable, session = (service.transaction, [Session]) if is_transaction else (declare, [])
-    findable = {"concurrency": 64, TOTAL: 32, "rate": 10_000, "aliases": ["do_found"]} if guard == "barrier" else {}
+    findable = (
+        {"concurrency": 64, "total_concurrency": 32, "rate": 10_000, "aliases": ["do_found"]}
+        if guard == "barrier"
+        else {}
+    )
 
     def function(name, body, *parameters, returns):
         async def run_async(*arguments):

@@ -1,8 +1,5 @@
 """The oracle notices each broken rule of long steps, and the other seeds have none of these steps."""
 
-import os
-import subprocess
-import sys
 from dataclasses import replace
 
 import pytest
@@ -12,8 +9,6 @@ from amends_coordinator.core.functions import stops
 from tests.support.generated.draw import draw_scenario
 from tests.support.generated.long_steps.draw import draw_long_scenario
 from tests.support.generated.scenario import CallFault, Command, Incident, Rework, Saga, Scenario, Step
-from tests.support.generated.shrink import encode
-from tests.support.release import CHECKOUT, RELEASE_0_10_0, python_path, release_tree
 from tests.verification.generated.program import check
 
 pytestmark = pytest.mark.slow
@@ -118,23 +113,6 @@ def test_error_that_spends_the_budget_in_a_shutdown_is_noticed(monkeypatch):
     monkeypatch.setattr(long_steps, "costs_no_budget", lambda call, _: guards.has_advanced(call))
 
     assert broken_rules(scenario) == {"healthy-rolled-back"}
-
-
-@pytest.mark.compatibility
-@pytest.mark.parametrize(
-    ("saga", "rule"),
-    [(order(HALF_IMPORT), "piece-missing"), (provision(UPDATE, "fails"), "piece-after-undo")],
-    ids=["lookup", "savepoint"],
-)
-@pytest.mark.invariant("S3")
-def test_oracle_finds_the_half_done_steps_of_release_0_10_0(saga, rule):
-    command = [sys.executable, "-m", "tests.verification.generated", "--replay", encode(Scenario(1, (saga,)))]
-    environment = {**os.environ, "PYTHONPATH": python_path(release_tree(RELEASE_0_10_0))}
-
-    run = subprocess.run(command, cwd=CHECKOUT, env=environment, capture_output=True, text=True, check=False)
-
-    assert f"\n{rule}: " in run.stdout, run.stderr
-    assert run.stdout.endswith("generated: sagas=1 violations=1 unfinished=0\n")
 
 
 def test_only_their_own_scenarios_have_long_steps():

@@ -223,7 +223,7 @@ def test_generator_uses_every_public_option(used):
     required = required_options()
     seen = Counter()
     for guard in services.FUNCTION_GUARDS:
-        participants.service_of(participants.Database("left", now=None), guard, declares=True)
+        participants.service_of(participants.Database("left", now=None), guard, declares=True, has_limits=True)
     for guard in ("key", "barrier"):
         long_service_of(None, guard)
     Application(participants.Database("left", now=None))

@@ -51,7 +51,7 @@ def test_scenario_passes(name):
 
 RESET = (CallFault("reset"),)
 SLOW_CHILD = Saga("child", (Step("a", "sleep", wait_s=10), Step("b")))
-UNGUARDED_CHILD = Saga("child", (Step("a", guard="none", faults=RESET),))
+UNGUARDED_CHILD = Saga("child", (Step("a", guard="none", undo="by_key", faults=RESET),))
 RULES = {
     "must_abort_child": (
         guards,

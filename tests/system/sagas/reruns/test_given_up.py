@@ -104,7 +104,7 @@ def polling(saga):
 
 
 def fanning_out(saga):
-    saga.for_each("pay", saga.input.items, lambda _: charge(Order(saga.input.behaviour)), retry=TWICE)
+    saga.for_each("pay", saga.input.items, lambda _: charge(saga.input), retry=TWICE)
 
 
 def waiting(saga):
