@@ -115,14 +115,14 @@ async def test_hung_participant_takes_no_reservations_from_another_with_the_same
 
 @in_cluster
 @pytest.mark.invariant("L2")
-async def test_best_effort_step_waits_for_memory_for_about_one_budget(cluster):
+async def test_best_effort_step_spends_no_budget_while_calls_within_their_timeouts_hold_the_memory(cluster):
     node, _ = await node_without_reservations(cluster)
     saga = Saga("optional", input=ScenarioInput)
     retry = Retry(total_timeout=timedelta(seconds=10))
     saga.retriable("a", Do(name="a"), best_effort=True, timeout=HOUR, retry=retry)
     await start_many(node, saga, ["optional"])
     await asyncio.sleep(20)
-    assert [intent.state for intent in cluster.saga("optional").intents] == [IntentState.FAILED]
+    assert [intent.state for intent in cluster.saga("optional").intents] == [IntentState.PENDING]
 
 
 def test_items_are_limited_until_their_method_has_responded():

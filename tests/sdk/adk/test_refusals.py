@@ -196,7 +196,7 @@ async def test_restarted_code_must_keep_the_step_that_it_skips(chat, keeps):
     hooks["b"] = chat.kill
     await chat.start(chat.sequence(Coded(name="buyer", code=code)), True)
     status, reason = await chat.resume()
-    assert (status, reason.rpartition(": ")[2]) == (COMMITTED if keeps else ("compensated", "a"))
+    assert (status, reason.rpartition(": ")[2].partition(";")[0]) == (COMMITTED if keeps else ("compensated", "a"))
     assert effects == ["a", "b", "undo b", "undo a"][: 2 if keeps else 4]
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from amends import Committed, SagaFailure
+from amends import SagaFailure
 from amends.testing import Answer
 from amends_coordinator.core.model.states import Outcome
 
@@ -16,7 +16,6 @@ OK = Answer(outcome=Outcome.SUCCEEDED, status_code="OK")
 @pytest.mark.parametrize(
     ("expected", "added"),
     [
-        (Committed("s", 1, False), {"unproven": True}),
         (SagaFailure("a", "SOLD_OUT", "NOT_FOUND", ""), {"metadata": {"sku": "tea"}}),
         (OK, {"metadata": (("sku", "tea"),), "unguarded": True, "row_withheld": True}),
     ],

@@ -1,13 +1,13 @@
-"""S4: a rollback is unproven if an API's 409 may mean that the deleted resource was someone else's."""
+"""S4: if an API's 409 may mean that a resource is someone else's, it is deleted only where the call has said so."""
 
 from datetime import timedelta
 
 import httpx
 import pytest
 
-from amends import Rejected, Retry, RunningSaga, Service
+from amends import CompensationFailed, OnUnknown, Rejected, Retry, RunningSaga, Service
 from amends.http import send
-from amends.testing import Rehearsal, run
+from amends.testing import OperatorRequiredError, Rehearsal, run
 
 pytestmark = pytest.mark.virtual_time
 
@@ -26,7 +26,8 @@ pytestmark = pytest.mark.virtual_time
     ],
 )
 @pytest.mark.parametrize("ending", ["rollback", "compensate", "commit"])
-def test_undoing_a_create_after_a_conflict_is_unproven(statuses, options, is_unproven, ending):
+@pytest.mark.parametrize("declared", [{}, {"on_unknown": OnUnknown.COMPENSATE}], ids=["default", "declared"])
+def test_undoing_a_create_after_a_conflict_parks_or_is_unproven(statuses, options, is_unproven, ending, declared):
     answers = iter(statuses)
     api = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(next(answers))))
     service = Service("conflicts.Buckets", barrier=False, ignore_database_writes=True)
@@ -47,7 +48,7 @@ def test_undoing_a_create_after_a_conflict_is_unproven(statuses, options, is_unp
 
     @service.saga(timeout=timedelta(hours=1))
     async def provision(saga: RunningSaga) -> None:
-        await saga.call("bucket", create("acme"), retry=Retry(maximum_attempts=2))
+        await saga.call("bucket", create("acme"), retry=Retry(maximum_attempts=2), **declared)
         if ending == "compensate":
             await saga.compensate("bucket")
         if ending == "rollback":
@@ -55,9 +56,17 @@ def test_undoing_a_create_after_a_conflict_is_unproven(statuses, options, is_unp
 
     async def main():
         async with Rehearsal({"buckets": [service]}) as rehearsal:
-            return await rehearsal.run(provision())
+            try:
+                return await rehearsal.run(provision())
+            except OperatorRequiredError as parked:
+                return parked
 
     end = run(main)
 
-    assert deleted == ([] if ending == "commit" else ["acme"])
-    assert end.unproven == (is_unproven and ending != "commit")
+    is_in_doubt = is_unproven and ending != "commit"
+    if is_in_doubt and not declared:
+        assert isinstance(end, CompensationFailed if ending == "rollback" else OperatorRequiredError)
+        assert deleted == []
+    else:
+        assert deleted == ([] if ending == "commit" else ["acme"])
+        assert end.unproven == is_in_doubt

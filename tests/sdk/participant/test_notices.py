@@ -35,7 +35,7 @@ def test_reports_that_no_coordinator_asks_for_are_logged_once(caplog):
     reports = Reports("export", lambda: now_s, heartbeat_s=3_600.0)
 
     now_s = UNWATCHED_S + 1
-    reports.report("first", None, has_call_ended=False)
-    reports.report("second", None, has_call_ended=False)
+    reports.report("first", None, has_call_ended=False, thread_id=0)
+    reports.report("second", None, has_call_ended=False, thread_id=0)
 
     assert caplog.text.count("no coordinator's question has reached step export") == 1

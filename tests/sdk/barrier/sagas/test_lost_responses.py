@@ -10,7 +10,18 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
 import amends
-from amends import Compensated, Rejected, RunningSaga, Saga, Service, barrier, current_step, errors, method
+from amends import (
+    Compensated,
+    CompensationFailed,
+    Rejected,
+    RunningSaga,
+    Saga,
+    Service,
+    barrier,
+    current_step,
+    errors,
+    method,
+)
 from amends.testing import Rehearsal, run
 from tests.sdk.barrier.sagas.bank import ONCE, Network
 from timeline.v1 import timeline_pb2 as pb
@@ -119,9 +130,9 @@ def test_handler_may_check_its_request_before_the_barrier(holds, without_id, los
 
 
 @pytest.mark.parametrize("without_id", ["OK", "NOT_FOUND"])
-def test_rollback_is_unproven_if_the_barrier_was_never_asked(holds, without_id):
+def test_compensation_parks_if_the_barrier_was_never_asked(holds, without_id):
     holds.without_id = without_id
-    assert play(holds, holding(at_most_once=True), replies=["action"]).unproven
+    assert isinstance(play(holds, holding(at_most_once=True), replies=["action"]), CompensationFailed)
 
 
 @LOSSES
