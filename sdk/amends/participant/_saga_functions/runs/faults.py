@@ -33,6 +33,11 @@ UNREAD_FAILURE = Fault(
     "the saga would commit without step {name!r}, whose failure nothing has read",
     "Await its task before the pivot or the return. To go on without the step, catch StepFailed in that task",
 )
+UNREAD_EXCEPTION = Fault(
+    "unread-exception",
+    "the saga would commit without the rest of a task, which raised {name}",
+    "Await that task before the pivot or the return. To go on without its work, catch the exception",
+)
 IGNORED_REJECTION = Fault(
     "ignored-rejection",
     "the saga would commit although a task raised Rejected with the reason {name}",
