@@ -13,8 +13,6 @@ from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 
-from amends._shared.catalogue.emitting import Collector, emit
-from amends._shared.catalogue.kinds import WarningText
 from amends._shared.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
 from amends._shared.repair import INFORMATIONAL, cause_name, repair_advice
 from amends._shared.tracing import untraced
@@ -38,7 +36,6 @@ class Notices:
 
     Attributes:
         warn: Receives each warning.
-        collector: Also receives each warning about the program. A rehearsal sets it.
         on_outage: Receives the error when an outage starts, and None when it ends.
         cli_address: The `--coordinator` of a repair command.
         max_tick_s: The checks of a long wait slow down to this interval. A rehearsal raises it, to make days cheap.
@@ -46,7 +43,6 @@ class Notices:
 
     def __init__(self, get_saga: Callable[[str], Awaitable[Saga]], target: str = "") -> None:
         self.warn: Callable[[str], None] = logging.getLogger("amends.client").warning
-        self.collector: Collector | None = None
         self.on_outage: Callable[[CoordinatorUnavailableError | None], None] = self._warn_of_outage
         self.cli_address = target
         self.max_tick_s = FIRST_CHECK_S
@@ -63,10 +59,6 @@ class Notices:
         self._last_warning = ""
         self._timer: asyncio.TimerHandle | None = None
         self._check_task: asyncio.Task[None] | None = None
-
-    def warn_of_saga(self, saga_id: str, warning: WarningText) -> None:
-        """Log a warning about the program for each saga, because someone may have to correct that saga."""
-        emit(warning, saga_id=saga_id, collector=self.collector, log=self.warn, repeat=True)
 
     def available(self) -> None:
         """Record that the coordinator responded."""
