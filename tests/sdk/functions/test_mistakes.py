@@ -64,7 +64,7 @@ MISTAKES = {
     "'c' follows the point of no return": lambda saga, shop: asyncio.gather(
         saga.pivot("b", shop.do("b")), saga.pivot("c", shop.do("c"))
     ),
-    "'nap' was never awaited": forget_await,
+    f"'nap' was never awaited in {__name__}.forget_await (line ": forget_await,
     "asked for no step for 10 s": poll_forever,
     "raised SystemExit": lambda *_: sys.exit("secret"),
 }
