@@ -70,20 +70,20 @@ class Import:
 
 @pytest.mark.parametrize("trouble", [raise_key_error, pytest.param(hang, marks=pytest.mark.slow)])
 @on_virtual_time
-async def test_commit_is_unproven_if_a_lookup_accepts_the_part_of_a_failed_step(trouble):
+async def test_step_parks_if_a_lookup_accepts_the_part_of_a_failed_step(trouble):
     load = Import(trouble)
 
-    result = await result_of(load.service, load.call)
+    async with started(load.service, load.call) as (rehearsal, handle):
+        letter = await dead_letter_of(rehearsal, handle)
 
-    assert isinstance(result, Committed)
-    assert result.unproven
+    assert letter.step == "load"
     assert len(load.rows) == BAD_ROW
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"at_most_once": True}], ids=["resumed", "at most once"])
 @on_virtual_time
-async def test_commit_is_unproven_if_a_lookup_accepts_the_part_of_a_step_that_kills_its_worker(options):
+async def test_step_parks_if_a_lookup_accepts_the_part_of_a_step_that_kills_its_worker(options):
     async def crash():
         rehearsal.later(rehearsal.restart("worker"))
         await hang()
@@ -91,10 +91,9 @@ async def test_commit_is_unproven_if_a_lookup_accepts_the_part_of_a_step_that_ki
     load = Import(crash, **options)
 
     async with started(load.service, load.call) as (rehearsal, handle):
-        result = await handle.wait()
+        letter = await dead_letter_of(rehearsal, handle)
 
-    assert isinstance(result, Committed)
-    assert result.unproven
+    assert letter.step == "load"
     assert set(load.rows) == set(range(BAD_ROW))
 
 
@@ -107,10 +106,10 @@ async def test_refusal_after_a_crash_does_not_overrule_the_lookup():
     async with started(load.service, load.call) as (rehearsal, handle):
         await asyncio.sleep(5)
         await rehearsal.restart("worker")
-        result = await handle.wait()
+        letter = await dead_letter_of(rehearsal, handle)
 
-    assert isinstance(result, Committed)
-    assert result.unproven
+    assert letter.step == "load"
+    assert load.rows
 
 
 @pytest.mark.slow
@@ -163,16 +162,16 @@ async def test_refused_pivot_waits_for_an_operator_whose_retry_resumes_it():
 
 @pytest.mark.slow
 @on_virtual_time
-async def test_pivot_that_is_refused_again_after_an_operators_retry_trusts_its_lookup():
+async def test_pivot_that_is_refused_again_after_an_operators_retry_parks_again():
     load = Import(reject, "pivot")
 
     async with started(load.service, load.call) as (rehearsal, handle):
         letter = await dead_letter_of(rehearsal, handle)
         await rehearsal.retry(letter.dead_letter_id)
-        result = await handle.wait()
+        second = await dead_letter_of(rehearsal, handle)
 
-    assert isinstance(result, Committed)
-    assert result.unproven
+    assert second.dead_letter_id != letter.dead_letter_id
+    assert len(load.rows) == BAD_ROW
 
 
 @on_virtual_time
@@ -205,7 +204,7 @@ class LosesReplies(NoFault):
 class Upload:
     """Its parts are safe to repeat. Its provider may refuse to complete it twice, which is why it has a lookup."""
 
-    def __init__(self, kind, *, refuses_repeat=False, times_out=False, **options):
+    def __init__(self, kind, *, refuses_repeat=False, times_out=False, whole=False, **options):
         self.service = Service("half_done.Upload", barrier=False)
         self.is_complete = False
 
@@ -224,7 +223,7 @@ class Upload:
             await current_step().report_while(complete())
             return "done"
 
-        @upload.lookup
+        @upload.lookup(whole=whole)
         async def find_upload() -> str | None:
             return "done" if self.is_complete else None
 
@@ -261,7 +260,7 @@ async def test_step_that_has_returned_commits_cleanly_although_its_reply_is_lost
 @pytest.mark.parametrize("kind", ["call", "pivot"])
 @on_virtual_time
 async def test_finished_upload_is_not_undone_if_its_worker_dies_and_the_retry_is_refused(kind):
-    upload = Upload(kind, refuses_repeat=True)
+    upload = Upload(kind, refuses_repeat=True, whole=True)
 
     async with started(upload.service, upload.call) as (rehearsal, handle):
         await asyncio.sleep(15)
@@ -269,17 +268,17 @@ async def test_finished_upload_is_not_undone_if_its_worker_dies_and_the_retry_is
         result = await handle.wait()
 
     assert isinstance(result, Committed)
-    assert result.unproven
+    assert not result.unproven
     assert upload.is_complete
 
 
 @pytest.mark.slow
 @on_virtual_time
-async def test_upload_whose_last_request_times_out_commits_unproven():
-    upload = Upload("pivot", times_out=True)
+async def test_upload_whose_last_request_times_out_commits_by_its_whole_lookup():
+    upload = Upload("pivot", times_out=True, whole=True)
 
     result = await result_of(upload.service, upload.call)
 
     assert isinstance(result, Committed)
-    assert result.unproven
+    assert not result.unproven
     assert upload.is_complete
