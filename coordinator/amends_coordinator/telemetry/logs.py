@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TextIO, cast
 
 from amends._shared.repair import cause_name, repair_advice
+from amends._shared.saga_functions import FUNCTION_SILENT
 from amends_coordinator.core.explanations.assumptions import explain_assumptions
 from amends_coordinator.core.explanations.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals
@@ -74,8 +75,13 @@ class LogTelemetry:
     def saga_written(self, before: Saga, decision: Decision) -> None:
         """Log a failed run. `saga_moved` and `intent_moved` cover the other changes."""
         run = run_change(before, decision.saga)
-        if run and run.has_failed and self._is_first_in_a_minute(f"{before.plan.name} {run.attempt.reason}"):
-            cause = {names.REASON: run.attempt.reason, names.ERROR: run.launch.last_error[:TEXT_LIMIT]}
+        if not (run and run.has_failed):
+            return
+
+        cause = {names.REASON: run.attempt.reason, names.ERROR: run.launch.last_error[:TEXT_LIMIT]}
+        if run.attempt.reason == FUNCTION_SILENT and run.launch.refusals == 1:  # Any killed process causes one.
+            self._log.info(names.RUN_FAILED, **_saga_fields(before), **cause)
+        elif self._is_first_in_a_minute(f"{before.plan.name} {run.attempt.reason}"):
             self._log.warning(names.RUN_FAILED, **_saga_fields(before), **cause)
 
     def saga_moved(self, saga: Saga) -> None:

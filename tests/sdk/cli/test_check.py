@@ -177,20 +177,21 @@ def test_builder_error_is_reported_with_its_line(
     assert said in done.stdout
 
 
-WITHOUT_COORDINATOR = """\
+CHECK_AND_LIST_IMPORTS = """\
 import sys
-for module in ("alembic", "psycopg", "pydantic_settings", "sqlalchemy", "structlog"):
-    sys.modules[module] = None
 sys.argv = ["amends", "check", "sound.py"]
 from amends.cli import main
-sys.exit(main())
+try:
+    sys.exit(main())
+finally:
+    assert sys.modules.keys().isdisjoint(["alembic", "psycopg", "pydantic_settings", "sqlalchemy", "structlog"])
 """
 
 
 @pytest.mark.slow
-def test_check_needs_no_coordinator_extra(folder: Path) -> None:
+def test_check_imports_no_library_of_the_server(folder: Path) -> None:
     (folder / "sound.py").write_text(HEAD + 'trip.pivot("pay", Pay())\n')
-    done = subprocess.run([sys.executable, "-c", WITHOUT_COORDINATOR], check=False, capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-c", CHECK_AND_LIST_IMPORTS], check=False, capture_output=True, text=True)
     assert done.returncode == 0
     assert done.stderr == ""
 

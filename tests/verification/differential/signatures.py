@@ -7,6 +7,7 @@ The function runs as plain Python, and then as a saga that is replayed after eve
 and each lookup and compensation must get its action's arguments.
 """
 
+import re
 from typing import NamedTuple
 
 from tests.verification.differential.annotations import IMPORTS, Hint, draw_hint
@@ -102,7 +103,11 @@ class _Writer:
         result, value = self.result(parameters)
         optional = Hint("optional", f"Optional[{_annotation(result)}]", "")
         self._define(name, parameters, result, f'act("{name}", {value}')
-        self._define(f"undo_{name}", self._some([*parameters, Parameter("response", optional)]), None, f'undo("{name}"')
+        response = Parameter("response", optional)
+        taken = self._some([*parameters, response])
+        if _may_refuse(result) and all(each.name != response.name for each in taken):
+            taken.append(response._replace(kind=KEYWORD))
+        self._define(f"undo_{name}", taken, None, f'undo("{name}"')
         if result and result.form not in ("optional", "json"):
             self._define(f"find_{name}", self._some(parameters), optional, f'find("{name}"')
 
@@ -131,6 +136,11 @@ class _Writer:
     def _value(self, hint, variables):
         fitting = [variable.name for variable in variables if variable.hint.text == hint.text]
         return self._dice.choice(fitting) if fitting and self._dice.chance(80) else self._values.of(hint).source
+
+
+def _may_refuse(result):
+    """Whether a step may return False or None, which its compensation must be able to see."""
+    return result is not None and (result.form == "json" or re.search("bool|None|Optional", result.text))
 
 
 def _annotation(hint):

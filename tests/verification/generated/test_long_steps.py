@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from amends.participant._saga_functions.api import savepoints
 from amends_coordinator.core import guards, long_steps
-from amends_coordinator.core.functions import stops
 from tests.support.generated.draw import draw_scenario
 from tests.support.generated.long_steps.draw import draw_long_scenario
 from tests.support.generated.scenario import CallFault, Command, Incident, Rework, Saga, Scenario, Step
@@ -83,8 +83,8 @@ def broken_rules(scenario):
         (guards, "undo_awaits_stop", never, provision(UPDATE, "fails"), "piece-after-undo"),
         (guards, "undo_awaits_stop", never, provision(UPDATE, "cancelled", past_pivot=True), "piece-after-undo"),
         (guards, "may_stop_midway", never, provision(UPDATE, "after_cancel"), "unproven-without-cause"),
-        (stops, "doubt_dependents", do_nothing, provision(UPDATE, "beside"), "piece-after-undo"),
-        (stops, "doubt_dependents", do_nothing, provision(IN_CHILD, "fails"), "piece-after-undo"),
+        (savepoints, "_awaited_writes", lambda *_: set(), provision(UPDATE, "beside"), "piece-after-undo"),
+        (savepoints, "_awaited_writes", lambda *_: set(), provision(IN_CHILD, "fails"), "piece-after-undo"),
         (
             guards,
             "may_wake_after_undo",

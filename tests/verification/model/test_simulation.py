@@ -76,7 +76,7 @@ def _silence_of_own_calls(queues, waiter):
 
 
 def _without_replies(progress, summaries, observe=QueueProgress.observe):
-    observe(progress, [replace(summary, reply_time=None) for summary in summaries])
+    observe(progress, [replace(summary, reply_time=None, has_unanswered=True) for summary in summaries])
 
 
 @pytest.mark.slow

@@ -15,6 +15,8 @@ from amends.v1 import saga_pb2
 
 ALWAYS = 1_000_000
 EVENT_DELAYS_S = {"early": 0, "in time": 1, "late": 600}
+ENDED = (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED, saga_pb2.Saga.STATE_COMPENSATION_FAILED)
+"""Some bugs park their compensation. The audit then finds the work that it has left."""
 LOST = Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message="the connection broke")
 
 
@@ -64,7 +66,7 @@ class Sale:
             if self.trusts_lookup:
                 await _resolve_as_not_happened(rehearsal, saga_id)
             saga = await rehearsal.settled(saga_id)
-            assert saga.state in (saga_pb2.Saga.STATE_COMMITTED, saga_pb2.Saga.STATE_COMPENSATED), rehearsal.timeline()
+            assert saga.state in ENDED, rehearsal.timeline()
             if network.delayed:
                 await network.delayed[0]()
         return int(saga.state == saga_pb2.Saga.STATE_COMMITTED)

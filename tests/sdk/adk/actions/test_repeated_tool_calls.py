@@ -257,7 +257,8 @@ async def test_resume_keeps_the_own_steps_of_finished_work(chat, second):
     first = agent("first", before_model_callback=calls("before"), after_agent_callback=calls("after"))
     await chat.start(chat.sequence(first, Buyer(name="buyer")), True)
     status, reason = await chat.resume()
-    assert (status, reason.rpartition(": ")[2]) == (COMMITTED if second == "tea" else ("compensated", "tea"))
+    unclaimed = reason.rpartition(": ")[2].partition(";")[0]
+    assert (status, unclaimed) == (COMMITTED if second == "tea" else ("compensated", "tea"))
 
 
 @pytest.mark.parametrize("killed", [False, True])

@@ -215,7 +215,7 @@ async def test_queued_signals_are_taken_in_the_order_of_their_arrival(shop):
     ("metadata", "fields", "code"),
     [
         ((), {}, grpc.StatusCode.ABORTED),
-        ((), {"refuse_undecided": False}, grpc.StatusCode.OK),
+        ((), {"accept_undecided": True}, grpc.StatusCode.OK),
         ((), {"from_own_step": True}, grpc.StatusCode.OK),
         (((MAX_RESPONSE_BYTES, "8000000"),), {}, grpc.StatusCode.OK),
     ],

@@ -49,7 +49,7 @@ def matrix_of(kind, is_found, *, piece_s=1):
         return "done" if is_found(store) else None
 
     if is_found:
-        load.lookup(find_import)
+        load.lookup(whole=True)(find_import)
 
     @load.compensate
     async def drop() -> None:

@@ -20,6 +20,7 @@ from amends import (
     not_,
 )
 from amends.http import send
+from amends.testing import OperatorRequiredError
 from tests.sdk.testing.half_done.rehearsals import HEARTBEAT, HOURS, pieces, result_of, started
 from tests.support.virtual_time import on_virtual_time
 
@@ -224,10 +225,8 @@ async def test_refusal_keeps_its_reason(kind, checkpoint, options):
 @on_virtual_time
 async def test_refusal_without_a_new_checkpoint_does_not_overrule_the_lookup():
     """The stopped attempt may have finished the work before its last report, which would explain the refusal."""
-    result = await Studio(partial(refuse_after_a_deployment, 5), **ACCEPTS_A_PART).run()
-
-    assert isinstance(result, Committed)
-    assert result.unproven
+    with pytest.raises(OperatorRequiredError, match="transcode OUTCOME_UNKNOWN"):
+        await Studio(partial(refuse_after_a_deployment, 5), **ACCEPTS_A_PART).run()
 
 
 @pytest.mark.parametrize("options", [{}, ACCEPTS_A_PART], ids=["no lookup", "a lookup"])

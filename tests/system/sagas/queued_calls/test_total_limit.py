@@ -352,16 +352,15 @@ async def test_rollback_of_a_long_step_goes_before_queued_actions(serve, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("options", "end_type"),
+    "options",
     [
-        ({"total_concurrency": 2, "heartbeat": timedelta(seconds=3)}, Committed),
-        ({"total_concurrency": 2, "timeout": HOUR}, Committed),
-        ({"concurrency": 1, "heartbeat": timedelta(seconds=3)}, Compensated),
+        {"total_concurrency": 2, "heartbeat": timedelta(seconds=3)},
+        {"total_concurrency": 2, "timeout": HOUR},
+        {"concurrency": 1, "heartbeat": timedelta(seconds=3)},
     ],
     ids=["long", "slow", "per_process"],
 )
-async def test_try_call_spends_no_budget_behind_the_calls_of_a_total_limit(serve, options, end_type):
-    """Behind `concurrency=` it gives up, which a program may rely on for its fallback."""
+async def test_try_call_spends_no_budget_behind_the_healthy_calls_of_a_limit(serve, options):
     vendor = Vendor()
     vendor.is_open.clear()
     service = Service("total.Media", barrier=False)
@@ -382,11 +381,11 @@ async def test_try_call_spends_no_budget_behind_the_calls_of_a_total_limit(serve
     handles = await start_all(node, saga_of(transcode), 2)
     await eventually(lambda: len(vendor.running) == 2, what="a full limit")
     queued = await node.client.start(preview(Job("preview")))
-    await (pause(budget.total_seconds() + 2) if end_type is Committed else end_types([queued]))
+    await pause(budget.total_seconds() + 2)
     vendor.is_open.set()
 
     assert await end_types(handles) == {Committed}
-    assert await end_types([queued]) == {end_type}
+    assert await end_types([queued]) == {Committed}
 
 
 async def test_cli_console_and_metrics_show_the_limit_and_its_use(serve):

@@ -157,7 +157,9 @@ CASES = {
     "failing item": Case(True, "OUTCOME_UNKNOWN", fanning_out, Order("crash")),
     "lookup after no answer": Case(True, "NOT_FOUND", booking, Order("hang")),
     "poll timeout": Case(True, "POLL_TIMED_OUT", polling),
-    "code that is no rejection": Case(True, "OUTCOME_UNKNOWN", charging(codes=REMOVED, retry=TWICE), Order("reject")),
+    "code that is no rejection": Case(
+        True, "OUTCOME_UNKNOWN", charging(codes=REMOVED, retry=TWICE, on_unknown=OnUnknown.COMPENSATE), Order("reject")
+    ),
     "lock timeout": Case(True, "LOCK_TIMED_OUT", locking, lock_timeout=SECOND),
     "did not happen": Case(True, "RESOLVED_DID_NOT_HAPPEN", PARKING, Order("crash"), operator=DID_NOT_HAPPEN),
     "undone by hand": Case(True, "RESOLVED_UNDONE_BY_HAND", PARKING, Order("crash"), operator=UNDONE_BY_HAND),

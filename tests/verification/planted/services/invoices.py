@@ -136,7 +136,7 @@ class AcknowledgesAnUnsavedId(Invoices):
 
 class KeepsALatePayment(Invoices):
     async def signal(self, client: SagaClient, saga_id: str, invoice: str) -> None:
-        await client.signal(saga_id, "paid", Receipt(invoice), event_id=invoice)
+        await client.signal(saga_id, "paid", Receipt(invoice), event_id=invoice, raise_if_ignored=False)
 
 
 class Office(World):

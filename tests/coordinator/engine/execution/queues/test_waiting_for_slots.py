@@ -270,7 +270,7 @@ async def test_best_effort_step_is_skipped_only_if_its_participant_is_silent(clu
         node.participants.answer = lambda request: asyncio.sleep(1_000 * request.method.endswith("Sell"), OK)
         await start(node, sale(), prefix="hung")
     ids = await start(node, saga, count)
-    await asyncio.sleep(8 if why == "silent" else 100)
+    await asyncio.sleep(20 if why == "silent" else 100)
     room.capacity = 1
     await asyncio.sleep(count)
 
