@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
-from amends import Retry, Saga, SagaClient, method
+from amends import OnUnknown, Retry, Saga, SagaClient, method
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import (
     DoFindableRequest,
@@ -57,9 +57,11 @@ def steps(
         "-".join(("scenario", *names)), input=ScenarioInput, output=ScenarioOutput, timeout=timeout
     )
 
+    consent = {"on_unknown": OnUnknown.COMPENSATE} if by_key else {}
     last = None
     for name in names:
-        last = saga.step(name, Do(name=name, amount=saga.input.amount), timeout=attempt_timeout, retry=retry)
+        action = Do(name=name, amount=saga.input.amount)
+        last = saga.step(name, action, timeout=attempt_timeout, retry=retry, **consent)
         undo = Undo(name=name) if by_key else Undo(effect_id=last.response.effect_id, name=name)
         last.compensated_by(undo, by_key=by_key, timeout=attempt_timeout, retry=undo_retry)
 

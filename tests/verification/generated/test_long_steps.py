@@ -6,6 +6,7 @@ import pytest
 
 from amends.participant._saga_functions.api import savepoints
 from amends_coordinator.core import guards, long_steps
+from amends_coordinator.core.functions import stops
 from tests.support.generated.draw import draw_scenario
 from tests.support.generated.long_steps.draw import draw_long_scenario
 from tests.support.generated.scenario import CallFault, Command, Incident, Rework, Saga, Scenario, Step
@@ -83,8 +84,6 @@ def broken_rules(scenario):
         (guards, "undo_awaits_stop", never, provision(UPDATE, "fails"), "piece-after-undo"),
         (guards, "undo_awaits_stop", never, provision(UPDATE, "cancelled", past_pivot=True), "piece-after-undo"),
         (guards, "may_stop_midway", never, provision(UPDATE, "after_cancel"), "unproven-without-cause"),
-        (savepoints, "_awaited_writes", lambda *_: set(), provision(UPDATE, "beside"), "piece-after-undo"),
-        (savepoints, "_awaited_writes", lambda *_: set(), provision(IN_CHILD, "fails"), "piece-after-undo"),
         (
             guards,
             "may_wake_after_undo",
@@ -102,6 +101,19 @@ def test_planted_bug_is_noticed(monkeypatch, module, name, wrong, saga, rule):
     monkeypatch.setattr(module, name, wrong)
 
     assert rule in broken_rules(scenario)
+
+
+@pytest.mark.parametrize("saga", [provision(UPDATE, "beside"), provision(IN_CHILD, "fails")], ids=["beside", "child"])
+@pytest.mark.invariant("S3")
+def test_undo_that_neither_waits_nor_admits_its_doubt_is_noticed(monkeypatch, saga):
+    scenario = Scenario(1, (saga,))
+    assert broken_rules(scenario) == set()
+
+    monkeypatch.setattr(savepoints, "_awaited_writes", lambda *_: set())
+    assert broken_rules(scenario) == set()
+
+    monkeypatch.setattr(stops, "doubt_dependents", do_nothing)
+    assert "piece-after-undo" in broken_rules(scenario)
 
 
 @pytest.mark.invariant("S12")

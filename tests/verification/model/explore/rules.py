@@ -686,8 +686,6 @@ def conflicts_need_consent(move: Move) -> Iterator[str]:
         action = move.saga.intent(call.step, Direction.ACTION)
         if step.guarantee is Guarantee.BARRIER or step.compensates_after_refusal or step.action.heartbeat_us:
             continue
-        if step.compensation.by_key:
-            continue
         if action.unsettled and any(CONFLICT in (attempt.status_code, attempt.reason) for attempt in action.attempts):
             yield f"{call} may delete another owner's resource, and nobody has allowed that"
 

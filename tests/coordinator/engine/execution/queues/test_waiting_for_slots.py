@@ -266,11 +266,14 @@ async def test_best_effort_step_is_skipped_only_if_its_participant_is_silent(clu
     room = Mailroom(int(why == "replies"), full=Full("room", is_rate=why == "rate"))
     node = await room.join(cluster)
 
-    if why != "replies":  # a call of another method hangs
-        node.participants.answer = lambda request: asyncio.sleep(1_000 * request.method.endswith("Sell"), OK)
+    async def lose_sales(request):
+        return await asyncio.sleep(1, LOST) if request.method.endswith("Sell") else OK
+
+    if why != "replies":
+        node.participants.answer = lose_sales
         await start(node, sale(), prefix="hung")
     ids = await start(node, saga, count)
-    await asyncio.sleep(20 if why == "silent" else 100)
+    await asyncio.sleep(8 if why == "silent" else 100)
     room.capacity = 1
     await asyncio.sleep(count)
 
