@@ -127,7 +127,7 @@ def _steps(database, limits):
     steps = {name: service.step(function, **OPTIONS, **limits) for name, function in functions.items()}
     for name in actions:
         steps[name].compensate(compensate)
-    steps["do_findable"].lookup(look_up)
+    steps["do_findable"].lookup(whole=True)(look_up)
     steps["do_in_record"].lookup(look_up)
     return SimpleNamespace(service=service, refund=None, **steps)
 
