@@ -113,7 +113,7 @@ def test_every_test_that_is_left_out_exists(release):
     assert set(selection.LEFT_OUT_MODULES) <= set(modules)
     for prefix in selection.LEFT_OUT_TESTS:
         module, name = prefix.split(".py::")
-        assert f"def {name}" in modules[module].read_text("utf-8")
+        assert f"def {name.partition('[')[0]}" in modules[module].read_text("utf-8")
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,8 @@ REAL_FINDINGS = (f"World.check: {WrongData.__name__}:", f"World.check_all: {Wron
 NAMED_BUGS = (ANOTHER_SAGA, FALSE_ABSENCE, FALSE_REJECTION, LOST_EVENT)
 """The matrix's own findings that name a bug. They count like wrong data."""
 
+SKIPPED_BARRIER = "the action's response is lost, so the compensation got no"
+"""The coordinator parks a compensation that answers without its barrier, before the data can be wrong."""
 BUG_CODES = (HISTORY_MISMATCH, "changed-request")
 """The codes of the errors and warnings that name a bug."""
 
@@ -105,7 +107,8 @@ def _find_bug(results: Iterator[Result]) -> tuple[bool, str, str]:
 
 
 def _names_bug(text: str) -> bool:
-    return text.startswith(REAL_FINDINGS + NAMED_BUGS) or any(f"[{code}]" in text for code in BUG_CODES)
+    has_code = any(f"[{code}]" in text for code in BUG_CODES)
+    return has_code or text.startswith(REAL_FINDINGS + NAMED_BUGS) or SKIPPED_BARRIER in text
 
 
 def _find_false_alarm(results: Iterator[Result]) -> tuple[bool, str, str]:
