@@ -25,9 +25,11 @@ async def serve_worker(coordinators):
     server.add(hosting)
     server.add(imports)
     await server.start()
+    serving = asyncio.create_task(server.serve())
+    await asyncio.sleep(0)  # `serve` installs its signal handlers, which a test may need once it has read the address.
     await server.announced()
     print(f"listening on {server.address}", flush=True)
-    await server.serve()
+    await serving
 
 
 @asynccontextmanager
