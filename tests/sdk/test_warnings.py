@@ -5,13 +5,14 @@ import pickle
 import pytest
 
 from amends._shared.catalogue import emitting
-from amends._shared.catalogue.emitting import Collector, emit
+from amends._shared.catalogue.emitting import Collector, emit, refuse
 from amends._shared.catalogue.kinds import Level, WarningKind
 
 pytestmark = pytest.mark.unit
 
 MISTAKE = WarningKind("step-not-run", Level.MISTAKE, "amends.participant", "{subject} is wrong", "")
 NOTICE = WarningKind("attempts-exceed-budget", Level.NOTICE, "amends.definition", "{subject} may be wrong", "")
+REFUSAL = WarningKind("write-outside-barrier", Level.REFUSAL, "", "{subject} would lose data", "")
 
 
 def test_warning_is_a_string_with_a_code_and_a_subject():
@@ -112,3 +113,13 @@ def test_right_separators_get_no_notice(monkeypatch, caplog):
     emit(MISTAKE("shop.Till/Pay"))
 
     assert caplog.text == ""
+
+
+@pytest.mark.parametrize("accepted", ["", "write-outside-barrier", "write-outside-barrier:refund"])
+def test_refusal_raises_unless_it_is_accepted_at_its_place(monkeypatch, accepted):
+    monkeypatch.setenv(emitting.ACCEPT_VARIABLE, accepted)
+    with pytest.raises(ValueError, match=r"pay would lose data.*accept_warnings\('write-outside-barrier:pay'\)"):
+        refuse(REFUSAL("pay"), ValueError)
+
+    monkeypatch.setenv(emitting.ACCEPT_VARIABLE, "write-outside-barrier:pay")
+    refuse(REFUSAL("pay"), ValueError)

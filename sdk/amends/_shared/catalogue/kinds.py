@@ -13,6 +13,8 @@ class Level(StrEnum):
     """It counts in `Rehearsal.warnings` and for `amends check --strict`."""
     NOTICE = "notice"
     """It is logged and shown in summaries, and fails nothing."""
+    REFUSAL = "refusal"
+    """It is raised as an error. A team can accept it only at a place that it names."""
 
 
 @dataclass(frozen=True, slots=True)
