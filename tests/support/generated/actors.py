@@ -259,6 +259,7 @@ async def send_command(host, evidence, command):
                 if await _abort(host, evidence, host.client.handle(saga.name, saga_id).abort("generated")):
                     await _abort(host, evidence, host.client.abort(saga_id, "repeated"))
             except SagaNotFoundError:
+                evidence.has_unfound_abort = True
                 if "abort" in evidence.accepted and not saga.runs:
                     raise
         case "terminate":
