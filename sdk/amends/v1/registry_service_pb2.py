@@ -27,7 +27,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n amends/v1/registry_service.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xec\x02\n\x0bParticipant\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x31\n\tinstances\x18\x03 \x03(\x0b\x32\x1e.amends.v1.ParticipantInstance\x12/\n\x0b\x63reate_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0bupdate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\nconnection\x18\x06 \x01(\x0b\x32\x1b.amends.v1.StaticConnection\x12\x41\n\x0e\x66unction_names\x18\x07 \x03(\x0b\x32).amends.v1.Participant.FunctionNamesEntry\x1a\x34\n\x12\x46unctionNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xf3\x01\n\x10StaticConnection\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\"\n\x03tls\x18\x02 \x01(\x0b\x32\x15.amends.v1.TlsOptions\x12\x39\n\x07headers\x18\x03 \x03(\x0b\x32(.amends.v1.StaticConnection.HeadersEntry\x12\x12\n\ntoken_file\x18\x04 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x05 \x01(\x05\x12\x1a\n\x12unclaimed_services\x18\x06 \x03(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\nTlsOptions\x12\x0f\n\x07\x63\x61_file\x18\x01 \x01(\t\x12\x1f\n\x17\x63lient_certificate_file\x18\x02 \x01(\t\x12\x17\n\x0f\x63lient_key_file\x18\x03 \x01(\t\x12\x13\n\x0bserver_name\x18\x04 \x01(\t\"\x81\x01\n\x13ParticipantInstance\x12\x13\n\x0binstance_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x03 \x01(\x05\x12\x32\n\x0elease_end_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8c\x02\n\x1aRegisterParticipantRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x30\n\x08instance\x18\x03 \x01(\x0b\x32\x1e.amends.v1.ParticipantInstance\x12\x37\n\x0b\x64\x65scriptors\x18\x04 \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x12/\n\nconnection\x18\x05 \x01(\x0b\x32\x1b.amends.v1.StaticConnection\x12\x32\n\x0fpayload_classes\x18\x06 \x01(\x0b\x32\x19.amends.v1.PayloadClasses\"\x92\x01\n\x0ePayloadClasses\x12\x37\n\x07\x63lasses\x18\x01 \x03(\x0b\x32&.amends.v1.PayloadClasses.ClassesEntry\x1aG\n\x0c\x43lassesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.amends.v1.PayloadClass:\x02\x38\x01\"@\n\x0cPayloadClass\x12\x16\n\x0eremoved_fields\x18\x01 \x03(\t\x12\x18\n\x10validator_digest\x18\x02 \x01(\x07\"\x91\x01\n\x1bRegisterParticipantResponse\x12+\n\x0bparticipant\x18\x01 \x01(\x0b\x32\x16.amends.v1.Participant\x12\x30\n\rlease_timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x13\n\x0b\x64\x65velopment\x18\x03 \x01(\x08\"A\n\x1c\x44\x65registerParticipantRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\"\x1f\n\x1d\x44\x65registerParticipantResponse\"@\n\x17ListParticipantsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"a\n\x18ListParticipantsResponse\x12,\n\x0cparticipants\x18\x01 \x03(\x0b\x32\x16.amends.v1.Participant\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf5\x02\n\x1cListIncompatibilitiesRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x37\n\x0b\x64\x65scriptors\x18\x03 \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x12\x32\n\x0fpayload_classes\x18\x04 \x01(\x0b\x32\x19.amends.v1.PayloadClasses\x12\x41\n\x05sagas\x18\x05 \x03(\x0b\x32\x32.amends.v1.ListIncompatibilitiesRequest.SagasEntry\x12>\n\x12output_descriptors\x18\x06 \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x1a\x45\n\nSagasEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.amends.v1.DeclaredSaga:\x02\x38\x01\"9\n\x0c\x44\x65\x63laredSaga\x12\x14\n\x0csignal_steps\x18\x01 \x03(\t\x12\x13\n\x0boutput_type\x18\x02 \x01(\t\"V\n\x1dListIncompatibilitiesResponse\x12\x35\n\x11incompatibilities\x18\x01 \x03(\x0b\x32\x1a.amends.v1.Incompatibility\"p\n\x0fIncompatibility\x12\x17\n\x0f\x64\x65\x66inition_name\x18\x01 \x01(\t\x12\x0c\n\x04step\x18\x02 \x01(\t\x12\r\n\x05\x66ield\x18\x03 \x01(\t\x12\x12\n\nsaga_count\x18\x04 \x01(\x03\x12\x13\n\x0b\x64\x65scription\x18\x05 \x01(\t2\xac\x03\n\x0fRegistryService\x12\x64\n\x13RegisterParticipant\x12%.amends.v1.RegisterParticipantRequest\x1a&.amends.v1.RegisterParticipantResponse\x12j\n\x15\x44\x65registerParticipant\x12\'.amends.v1.DeregisterParticipantRequest\x1a(.amends.v1.DeregisterParticipantResponse\x12[\n\x10ListParticipants\x12\".amends.v1.ListParticipantsRequest\x1a#.amends.v1.ListParticipantsResponse\x12j\n\x15ListIncompatibilities\x12\'.amends.v1.ListIncompatibilitiesRequest\x1a(.amends.v1.ListIncompatibilitiesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n amends/v1/registry_service.proto\x12\tamends.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xec\x02\n\x0bParticipant\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x31\n\tinstances\x18\x03 \x03(\x0b\x32\x1e.amends.v1.ParticipantInstance\x12/\n\x0b\x63reate_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0bupdate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\nconnection\x18\x06 \x01(\x0b\x32\x1b.amends.v1.StaticConnection\x12\x41\n\x0e\x66unction_names\x18\x07 \x03(\x0b\x32).amends.v1.Participant.FunctionNamesEntry\x1a\x34\n\x12\x46unctionNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x9e\x02\n\x10StaticConnection\x12\x0e\n\x06target\x18\x01 \x01(\t\x12\"\n\x03tls\x18\x02 \x01(\x0b\x32\x15.amends.v1.TlsOptions\x12\x39\n\x07headers\x18\x03 \x03(\x0b\x32(.amends.v1.StaticConnection.HeadersEntry\x12\x12\n\ntoken_file\x18\x04 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x05 \x01(\x05\x12\x1a\n\x12unclaimed_services\x18\x06 \x03(\t\x12\x17\n\x0f\x66orward_baggage\x18\x07 \x01(\x08\x12\x10\n\x08insecure\x18\x08 \x01(\x08\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\nTlsOptions\x12\x0f\n\x07\x63\x61_file\x18\x01 \x01(\t\x12\x1f\n\x17\x63lient_certificate_file\x18\x02 \x01(\t\x12\x17\n\x0f\x63lient_key_file\x18\x03 \x01(\t\x12\x13\n\x0bserver_name\x18\x04 \x01(\t\"\x81\x01\n\x13ParticipantInstance\x12\x13\n\x0binstance_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x03 \x01(\x05\x12\x32\n\x0elease_end_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8c\x02\n\x1aRegisterParticipantRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x30\n\x08instance\x18\x03 \x01(\x0b\x32\x1e.amends.v1.ParticipantInstance\x12\x37\n\x0b\x64\x65scriptors\x18\x04 \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x12/\n\nconnection\x18\x05 \x01(\x0b\x32\x1b.amends.v1.StaticConnection\x12\x32\n\x0fpayload_classes\x18\x06 \x01(\x0b\x32\x19.amends.v1.PayloadClasses\"\x92\x01\n\x0ePayloadClasses\x12\x37\n\x07\x63lasses\x18\x01 \x03(\x0b\x32&.amends.v1.PayloadClasses.ClassesEntry\x1aG\n\x0c\x43lassesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.amends.v1.PayloadClass:\x02\x38\x01\"@\n\x0cPayloadClass\x12\x16\n\x0eremoved_fields\x18\x01 \x03(\t\x12\x18\n\x10validator_digest\x18\x02 \x01(\x07\"\x91\x01\n\x1bRegisterParticipantResponse\x12+\n\x0bparticipant\x18\x01 \x01(\x0b\x32\x16.amends.v1.Participant\x12\x30\n\rlease_timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x13\n\x0b\x64\x65velopment\x18\x03 \x01(\x08\"A\n\x1c\x44\x65registerParticipantRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\"\x1f\n\x1d\x44\x65registerParticipantResponse\"@\n\x17ListParticipantsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"a\n\x18ListParticipantsResponse\x12,\n\x0cparticipants\x18\x01 \x03(\x0b\x32\x16.amends.v1.Participant\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf5\x02\n\x1cListIncompatibilitiesRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08services\x18\x02 \x03(\t\x12\x37\n\x0b\x64\x65scriptors\x18\x03 \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x12\x32\n\x0fpayload_classes\x18\x04 \x01(\x0b\x32\x19.amends.v1.PayloadClasses\x12\x41\n\x05sagas\x18\x05 \x03(\x0b\x32\x32.amends.v1.ListIncompatibilitiesRequest.SagasEntry\x12>\n\x12output_descriptors\x18\x06 \x01(\x0b\x32\".google.protobuf.FileDescriptorSet\x1a\x45\n\nSagasEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.amends.v1.DeclaredSaga:\x02\x38\x01\"9\n\x0c\x44\x65\x63laredSaga\x12\x14\n\x0csignal_steps\x18\x01 \x03(\t\x12\x13\n\x0boutput_type\x18\x02 \x01(\t\"V\n\x1dListIncompatibilitiesResponse\x12\x35\n\x11incompatibilities\x18\x01 \x03(\x0b\x32\x1a.amends.v1.Incompatibility\"p\n\x0fIncompatibility\x12\x17\n\x0f\x64\x65\x66inition_name\x18\x01 \x01(\t\x12\x0c\n\x04step\x18\x02 \x01(\t\x12\r\n\x05\x66ield\x18\x03 \x01(\t\x12\x12\n\nsaga_count\x18\x04 \x01(\x03\x12\x13\n\x0b\x64\x65scription\x18\x05 \x01(\t2\xac\x03\n\x0fRegistryService\x12\x64\n\x13RegisterParticipant\x12%.amends.v1.RegisterParticipantRequest\x1a&.amends.v1.RegisterParticipantResponse\x12j\n\x15\x44\x65registerParticipant\x12\'.amends.v1.DeregisterParticipantRequest\x1a(.amends.v1.DeregisterParticipantResponse\x12[\n\x10ListParticipants\x12\".amends.v1.ListParticipantsRequest\x1a#.amends.v1.ListParticipantsResponse\x12j\n\x15ListIncompatibilities\x12\'.amends.v1.ListIncompatibilitiesRequest\x1a(.amends.v1.ListIncompatibilitiesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,41 +47,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PARTICIPANT_FUNCTIONNAMESENTRY']._serialized_start=459
   _globals['_PARTICIPANT_FUNCTIONNAMESENTRY']._serialized_end=511
   _globals['_STATICCONNECTION']._serialized_start=514
-  _globals['_STATICCONNECTION']._serialized_end=757
-  _globals['_STATICCONNECTION_HEADERSENTRY']._serialized_start=711
-  _globals['_STATICCONNECTION_HEADERSENTRY']._serialized_end=757
-  _globals['_TLSOPTIONS']._serialized_start=759
-  _globals['_TLSOPTIONS']._serialized_end=867
-  _globals['_PARTICIPANTINSTANCE']._serialized_start=870
-  _globals['_PARTICIPANTINSTANCE']._serialized_end=999
-  _globals['_REGISTERPARTICIPANTREQUEST']._serialized_start=1002
-  _globals['_REGISTERPARTICIPANTREQUEST']._serialized_end=1270
-  _globals['_PAYLOADCLASSES']._serialized_start=1273
-  _globals['_PAYLOADCLASSES']._serialized_end=1419
-  _globals['_PAYLOADCLASSES_CLASSESENTRY']._serialized_start=1348
-  _globals['_PAYLOADCLASSES_CLASSESENTRY']._serialized_end=1419
-  _globals['_PAYLOADCLASS']._serialized_start=1421
-  _globals['_PAYLOADCLASS']._serialized_end=1485
-  _globals['_REGISTERPARTICIPANTRESPONSE']._serialized_start=1488
-  _globals['_REGISTERPARTICIPANTRESPONSE']._serialized_end=1633
-  _globals['_DEREGISTERPARTICIPANTREQUEST']._serialized_start=1635
-  _globals['_DEREGISTERPARTICIPANTREQUEST']._serialized_end=1700
-  _globals['_DEREGISTERPARTICIPANTRESPONSE']._serialized_start=1702
-  _globals['_DEREGISTERPARTICIPANTRESPONSE']._serialized_end=1733
-  _globals['_LISTPARTICIPANTSREQUEST']._serialized_start=1735
-  _globals['_LISTPARTICIPANTSREQUEST']._serialized_end=1799
-  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_start=1801
-  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_end=1898
-  _globals['_LISTINCOMPATIBILITIESREQUEST']._serialized_start=1901
-  _globals['_LISTINCOMPATIBILITIESREQUEST']._serialized_end=2274
-  _globals['_LISTINCOMPATIBILITIESREQUEST_SAGASENTRY']._serialized_start=2205
-  _globals['_LISTINCOMPATIBILITIESREQUEST_SAGASENTRY']._serialized_end=2274
-  _globals['_DECLAREDSAGA']._serialized_start=2276
-  _globals['_DECLAREDSAGA']._serialized_end=2333
-  _globals['_LISTINCOMPATIBILITIESRESPONSE']._serialized_start=2335
-  _globals['_LISTINCOMPATIBILITIESRESPONSE']._serialized_end=2421
-  _globals['_INCOMPATIBILITY']._serialized_start=2423
-  _globals['_INCOMPATIBILITY']._serialized_end=2535
-  _globals['_REGISTRYSERVICE']._serialized_start=2538
-  _globals['_REGISTRYSERVICE']._serialized_end=2966
+  _globals['_STATICCONNECTION']._serialized_end=800
+  _globals['_STATICCONNECTION_HEADERSENTRY']._serialized_start=754
+  _globals['_STATICCONNECTION_HEADERSENTRY']._serialized_end=800
+  _globals['_TLSOPTIONS']._serialized_start=802
+  _globals['_TLSOPTIONS']._serialized_end=910
+  _globals['_PARTICIPANTINSTANCE']._serialized_start=913
+  _globals['_PARTICIPANTINSTANCE']._serialized_end=1042
+  _globals['_REGISTERPARTICIPANTREQUEST']._serialized_start=1045
+  _globals['_REGISTERPARTICIPANTREQUEST']._serialized_end=1313
+  _globals['_PAYLOADCLASSES']._serialized_start=1316
+  _globals['_PAYLOADCLASSES']._serialized_end=1462
+  _globals['_PAYLOADCLASSES_CLASSESENTRY']._serialized_start=1391
+  _globals['_PAYLOADCLASSES_CLASSESENTRY']._serialized_end=1462
+  _globals['_PAYLOADCLASS']._serialized_start=1464
+  _globals['_PAYLOADCLASS']._serialized_end=1528
+  _globals['_REGISTERPARTICIPANTRESPONSE']._serialized_start=1531
+  _globals['_REGISTERPARTICIPANTRESPONSE']._serialized_end=1676
+  _globals['_DEREGISTERPARTICIPANTREQUEST']._serialized_start=1678
+  _globals['_DEREGISTERPARTICIPANTREQUEST']._serialized_end=1743
+  _globals['_DEREGISTERPARTICIPANTRESPONSE']._serialized_start=1745
+  _globals['_DEREGISTERPARTICIPANTRESPONSE']._serialized_end=1776
+  _globals['_LISTPARTICIPANTSREQUEST']._serialized_start=1778
+  _globals['_LISTPARTICIPANTSREQUEST']._serialized_end=1842
+  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_start=1844
+  _globals['_LISTPARTICIPANTSRESPONSE']._serialized_end=1941
+  _globals['_LISTINCOMPATIBILITIESREQUEST']._serialized_start=1944
+  _globals['_LISTINCOMPATIBILITIESREQUEST']._serialized_end=2317
+  _globals['_LISTINCOMPATIBILITIESREQUEST_SAGASENTRY']._serialized_start=2248
+  _globals['_LISTINCOMPATIBILITIESREQUEST_SAGASENTRY']._serialized_end=2317
+  _globals['_DECLAREDSAGA']._serialized_start=2319
+  _globals['_DECLAREDSAGA']._serialized_end=2376
+  _globals['_LISTINCOMPATIBILITIESRESPONSE']._serialized_start=2378
+  _globals['_LISTINCOMPATIBILITIESRESPONSE']._serialized_end=2464
+  _globals['_INCOMPATIBILITY']._serialized_start=2466
+  _globals['_INCOMPATIBILITY']._serialized_end=2578
+  _globals['_REGISTRYSERVICE']._serialized_start=2581
+  _globals['_REGISTRYSERVICE']._serialized_end=3009
 # @@protoc_insertion_point(module_scope)

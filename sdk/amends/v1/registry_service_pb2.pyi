@@ -135,6 +135,8 @@ class StaticConnection(_message.Message):
     TOKEN_FILE_FIELD_NUMBER: _builtins.int
     CAPACITY_FIELD_NUMBER: _builtins.int
     UNCLAIMED_SERVICES_FIELD_NUMBER: _builtins.int
+    FORWARD_BAGGAGE_FIELD_NUMBER: _builtins.int
+    INSECURE_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """HOST:PORT, optionally prefixed with "dns:///": "10.0.0.9:7300", "dns:///bank.example:443". Required."""
     token_file: _builtins.str
@@ -143,9 +145,15 @@ class StaticConnection(_message.Message):
     """
     capacity: _builtins.int
     """Maximum number of concurrent calls. 0: unlimited."""
+    forward_baggage: _builtins.bool
+    """Send each saga's W3C `baggage` header, which may hold data about its users. Default: false."""
+    insecure: _builtins.bool
+    """Allow a `target` on another machine without `tls`. Anyone on the network can then read and change its calls.
+    Default: false.
+    """
     @_builtins.property
     def tls(self) -> Global___TlsOptions:
-        """TLS settings. Unset: plaintext."""
+        """TLS settings. Unset: plaintext, which needs a loopback `target` or `insecure`."""
 
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -169,10 +177,12 @@ class StaticConnection(_message.Message):
         token_file: _builtins.str = ...,
         capacity: _builtins.int = ...,
         unclaimed_services: _abc.Iterable[_builtins.str] | None = ...,
+        forward_baggage: _builtins.bool = ...,
+        insecure: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "headers", b"headers", "target", b"target", "tls", b"tls", "token_file", b"token_file", "unclaimed_services", b"unclaimed_services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "forward_baggage", b"forward_baggage", "headers", b"headers", "insecure", b"insecure", "target", b"target", "tls", b"tls", "token_file", b"token_file", "unclaimed_services", b"unclaimed_services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -133,7 +133,7 @@ type StaticConnection struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// HOST:PORT, optionally prefixed with "dns:///": "10.0.0.9:7300", "dns:///bank.example:443". Required.
 	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
-	// TLS settings. Unset: plaintext.
+	// TLS settings. Unset: plaintext, which needs a loopback `target` or `insecure`.
 	Tls *TlsOptions `protobuf:"bytes,2,opt,name=tls,proto3" json:"tls,omitempty"`
 	// Metadata sent with every call, at most 16 entries. Keys are lower case. They must not start with "amends-", "grpc-"
 	// or "idempotency-", end in "-bin", or be a header that HTTP or the coordinator sets. Values are printable ASCII, at
@@ -147,8 +147,13 @@ type StaticConnection struct {
 	// Output only: the services of imported files that another participant already served. They are not among this
 	// participant's `services`, and it gets their calls only from a step that names it.
 	UnclaimedServices []string `protobuf:"bytes,6,rep,name=unclaimed_services,json=unclaimedServices,proto3" json:"unclaimed_services,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Send each saga's W3C `baggage` header, which may hold data about its users. Default: false.
+	ForwardBaggage bool `protobuf:"varint,7,opt,name=forward_baggage,json=forwardBaggage,proto3" json:"forward_baggage,omitempty"`
+	// Allow a `target` on another machine without `tls`. Anyone on the network can then read and change its calls.
+	// Default: false.
+	Insecure      bool `protobuf:"varint,8,opt,name=insecure,proto3" json:"insecure,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StaticConnection) Reset() {
@@ -221,6 +226,20 @@ func (x *StaticConnection) GetUnclaimedServices() []string {
 		return x.UnclaimedServices
 	}
 	return nil
+}
+
+func (x *StaticConnection) GetForwardBaggage() bool {
+	if x != nil {
+		return x.ForwardBaggage
+	}
+	return false
+}
+
+func (x *StaticConnection) GetInsecure() bool {
+	if x != nil {
+		return x.Insecure
+	}
+	return false
 }
 
 // TLS settings for a participant. File names are relative to the coordinator's `secrets_dir`.
@@ -1129,7 +1148,7 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"\x0efunction_names\x18\a \x03(\v2).amends.v1.Participant.FunctionNamesEntryR\rfunctionNames\x1a@\n" +
 	"\x12FunctionNamesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbd\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x82\x03\n" +
 	"\x10StaticConnection\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12'\n" +
 	"\x03tls\x18\x02 \x01(\v2\x15.amends.v1.TlsOptionsR\x03tls\x12B\n" +
@@ -1137,7 +1156,9 @@ const file_amends_v1_registry_service_proto_rawDesc = "" +
 	"\n" +
 	"token_file\x18\x04 \x01(\tR\ttokenFile\x12\x1a\n" +
 	"\bcapacity\x18\x05 \x01(\x05R\bcapacity\x12-\n" +
-	"\x12unclaimed_services\x18\x06 \x03(\tR\x11unclaimedServices\x1a:\n" +
+	"\x12unclaimed_services\x18\x06 \x03(\tR\x11unclaimedServices\x12'\n" +
+	"\x0fforward_baggage\x18\a \x01(\bR\x0eforwardBaggage\x12\x1a\n" +
+	"\binsecure\x18\b \x01(\bR\binsecure\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa6\x01\n" +
