@@ -31,7 +31,8 @@ class Details:
 def late_abort(saga: Saga, audit: Sequence[AuditEntry]) -> str:
     """Describe the latest abort that the point of no return has prevented. Return "" if there is none."""
     aborts = [entry for entry in audit if entry.verb.startswith("AbortSaga")]
-    if not aborts or saga.abort_pending or not saga.point_of_no_return_passed:
+    is_late = saga.point_of_no_return_passed or (saga.undone_steps and not saga.abort_requested)
+    if not aborts or saga.abort_pending or not is_late:
         return ""
     time = instant(aborts[0].create_time)
     return f'the request "{cut(aborts[0].reason)}" at {time} came after the point of no return, and undid nothing'
@@ -50,6 +51,11 @@ def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
         yield "failing", saga.function_error
     if withdrawn := [intent.step for intent in saga.intents if intent.last_error == WITHDRAWN]:
         yield "cancelled", f"the function cancelled {some_of(withdrawn)}, which will not run"
+    if saga.undone_steps:
+        undone = some_of(saga.undone_steps)
+        yield "rolled back by the function", f"it vouches that no effect of {undone} remains, without a compensation"
+    if saga.kept_steps:
+        yield "kept", f"the function has declared that the effect of {some_of(saga.kept_steps)} may stay"
     if saga.function and saga.state == Saga.STATE_RUNNING:
         yield from _running_notes(saga)
     elif saga.untaken_signals:

@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from amends._operator.labels import attempt_has_failed, is_launch, is_wait, role_of
-from amends._shared.formats import micros
+from amends._shared.formats import micros, some_of
 from amends._shared.saga_functions import is_queued_step
 from amends.v1.saga_pb2 import DIRECTION_ACTION, OUTCOME_NOT_SENT, Intent, Saga
 
@@ -54,7 +54,8 @@ def _milestones(saga: Saga) -> Iterator[tuple[float, Milestone]]:
     for patch in saga.patches:
         yield micros(patch.create_time), Milestone(f"patch {patch.name} applies")
     if saga.HasField("failure"):
-        yield micros(saga.failure.failure_time), Milestone(f"rollback begins: {saga.failure.reason}")
+        vouched = f", and the function vouches for {some_of(saga.undone_steps)}" if saga.undone_steps else ""
+        yield micros(saga.failure.failure_time), Milestone(f"rollback begins: {saga.failure.reason}{vouched}")
 
 
 def _intents(saga: Saga, expanded: Container[str]) -> Iterator[tuple[float, Intent | Milestone]]:

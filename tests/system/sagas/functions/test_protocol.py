@@ -232,7 +232,9 @@ async def test_failed_runs_park_the_launch_until_an_operator_gives_the_output(on
         (letter,) = (await operator.saga()).dead_letters
         assert letter.error_reason == "HISTORY_MISMATCH"
         assert letter.last_error == "no step pay"
-        assert "abort the saga" in str(await refused(operator.resolve(letter_id, "DID_NOT_HAPPEN")))
+        advice = str(await refused(operator.resolve(letter_id, "DID_NOT_HAPPEN")))
+        assert "only roll_back() in the function" in advice
+        assert "abort" not in advice
         await operator.resolve(letter_id, "HAPPENED", OUTPUT)
         assert (await operator.wait_for_state("COMMITTED")).output == packed(OUTPUT)
 

@@ -42,7 +42,15 @@ class Rejecting(NamedTuple):
     cause: BaseException
 
 
-Ending: TypeAlias = "EndRunRequest | Rejecting | BaseException | None"
+class RollingBack(NamedTuple):
+    """The function has called `roll_back` at this line. `undone` has the names of the steps in the history."""
+
+    failure: Failure
+    undone: list[str]
+    line: str
+
+
+Ending: TypeAlias = "EndRunRequest | Rejecting | RollingBack | BaseException | None"
 """The state of a run.
 
 | Value | State |
@@ -50,6 +58,7 @@ Ending: TypeAlias = "EndRunRequest | Rejecting | BaseException | None"
 | None | The function is running |
 | `EndRunRequest` | It has returned this output |
 | `Rejecting` | It has asked for a rollback |
+| `RollingBack` | It has asked for one past its point of no return |
 | An `Exception` | The run has failed, or is handed over |
 | `CancelledError` | The run is closed |
 """
@@ -111,6 +120,8 @@ def too_late(rejection: Failure, cause: BaseException) -> RunFailedError:
         message += f". Catch StepFailed around step {rejection.step!r}"
         if issubclass(type(cause), BaseExceptionGroup):
             message += " with `except*`, because it is in an exception group"
+    else:
+        message += ". If the effect that passed that point is gone, call saga.roll_back() instead of raising Rejected"
     error = RunFailedError(FUNCTION_RAISED, message, cause)
     error.failure.step = rejection.step
     error.is_late_rejection = True

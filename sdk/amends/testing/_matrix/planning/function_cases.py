@@ -1,8 +1,9 @@
 """Derives the cases of a saga function from the `Trace` of one run of its saga.
 
 A compensation gets its faults where a savepoint is undone or the function calls `compensate`, or else in a rollback.
-Past the point of no return there is no rollback, so the matrix loses the step's replies until it is compensated alone.
-Those cases are skipped if the step is parked instead, or if its lookup finds it.
+The matrix cannot force a rollback past the point of no return, so unless the function calls `roll_back` there, it loses
+the step's replies until the step is compensated alone. Those cases are skipped if the step is parked instead, or if its
+lookup finds it.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class FunctionCases(Cases):
 
         handles_failure = step.name in self._tried
         if handles_failure and not self._can_roll_back(step):
-            yield from (replace(case, ends=FORWARD) for case in super()._of_step(step))
+            yield from (replace(case, ends=FORWARD | {self._end}) for case in super()._of_step(step))
             return
 
         # The function decides what follows a rejection, a timeout or an exhausted retry limit.

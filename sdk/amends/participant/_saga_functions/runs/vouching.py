@@ -1,0 +1,58 @@
+"""Checks what a function says of its steps when it rolls back past its point of no return.
+
+The coordinator applies the same rule. The run applies it first, so that the error names the function's line, reaches
+the worker's log, and fails a test.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from amends._shared.formats import some_of
+from amends.errors import DefinitionError
+from amends.participant._saga_functions.runs.endings import RollingBack
+from amends.participant._saga_functions.runs.steps import AskedCall, AskedWait
+from amends.v1.saga_service_pb2 import EndRunRequest
+
+
+def undone_steps(
+    undone: str | Sequence[str], step_names: Mapping[str, Sequence[str]], asked: Mapping[str, AskedCall | AskedWait]
+) -> list[str]:
+    """Return the step that each name means. `step_names` has the steps of each name that the function has given.
+
+    A name that a loop has repeated could vouch for several payments, so the function must then list each repeat.
+    """
+    names = list(undone) if isinstance(undone, Sequence) and not isinstance(undone, str) else [undone]
+    if not names or not all(isinstance(name, str) for name in names):  # pyright: ignore[reportUnnecessaryIsInstance] - for callers without a type checker
+        raise DefinitionError("roll_back() takes the name of a step in undone=, or a list of such names")
+
+    listed = set(names)
+    found: list[str] = []
+    for name in names:
+        meant = (asked.get(step) for step in step_names.get(name, [name]) if step == name or step not in listed)
+        succeeded = [step for step in meant if isinstance(step, AskedCall) and step.has_succeeded]
+        if len(succeeded) > 1:
+            problem = f"roll_back(): undone={name!r} must name exactly one step, and {len(succeeded)} have succeeded"
+            raise DefinitionError(f"{problem}. List each one whose effect is gone, such as {succeeded[-1].name!r}")
+        if not (succeeded and succeeded[0].is_permanent):
+            problem = f"roll_back(): undone={name!r} must name a step that has succeeded and has no compensation"
+            raise DefinitionError(f"{problem}, such as the pivot. Before the point of no return, raise Rejected")
+        found.append(succeeded[0].name)
+    return found
+
+
+def rollback_request(ending: RollingBack, asked: Mapping[str, AskedCall | AskedWait]) -> EndRunRequest:
+    """Return the run's last request, once every call has an outcome. Raise if nobody has vouched for an effect."""
+    undone = set(ending.undone)
+    permanent = (step for step in asked.values() if isinstance(step, AskedCall) and step.is_permanent)
+    others = [step for step in permanent if step.name not in undone]
+    if left := [step.name for step in others if not step.is_harmless]:
+        raise DefinitionError(
+            f"roll_back() would leave the effect of {some_of(left)}, in {ending.line}. Add a step to undone= if its"
+            " effect is gone, or run it with call(..., compensation=False) if that effect may stay. Past the point of"
+            " no return, only try_call() and a savepoint keep a compensation"
+        )
+
+    # The ledger does not record `compensation=False` past the point of no return, so the request must say it.
+    kept = [step.name for step in others]
+    return EndRunRequest(rejection=ending.failure, undone_steps=ending.undone, kept_steps=kept)
