@@ -16,8 +16,8 @@ Add `"amends.django"` to `INSTALLED_APPS`, and run `manage.py migrate`.
 **Databases.** The app's label is `amends`. Your routers choose its database, or else it is `default`. For several
 databases, `Database` and every function take `using=`, and both commands take `--database`. Each database in which
 steps run needs the tables. They are the same as those of SQLAlchemy and the Go participant, so services can share them:
-`migrate` leaves an existing table as it is, and unapplying it drops none. It warns of a database other than PostgreSQL,
-MySQL, MariaDB or SQLite, where the barrier refuses to run.
+`migrate` leaves an existing table as it is, and unapplying it drops none. It creates none in a database other than
+PostgreSQL, MySQL, MariaDB or SQLite, where the barrier refuses to run.
 
 **Connections.** The SDK recycles connections around each handler, as Django does around each request, even without this
 app. For a `def` handler, `CONN_MAX_AGE`, `CONN_HEALTH_CHECKS` and pools apply, and each of the server's `threads` can

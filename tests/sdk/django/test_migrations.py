@@ -3,15 +3,13 @@
 from importlib import import_module
 from types import SimpleNamespace
 
-import pytest
 from django.apps import apps
 from django.db.migrations.state import ProjectState
 
 from tests.support.django_app import set_up
 
 
-@pytest.mark.provokes("tables-not-created")
-def test_unsupported_database_gets_a_notice_and_no_tables(caplog):
+def test_unsupported_database_gets_no_tables():
     set_up()
     (operation,) = import_module("amends.django.migrations.0002_mysql").Migration.operations
     state = ProjectState.from_apps(apps)
@@ -20,5 +18,4 @@ def test_unsupported_database_gets_a_notice_and_no_tables(caplog):
 
     operation.database_forwards("amends", editor, state, state)
 
-    assert "database 'legacy' gets no tables" in caplog.text
     assert statements == []

@@ -6,16 +6,10 @@ purged. Rows and calls both carry the step's time by the coordinator's clock.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
-from amends._definition.saga import declared_sagas, timeout_of
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.databases import PURGE_TOO_EARLY
-from amends._shared.formats import plain_timedelta
 from amends._storage.barrier.errors import BarrierUseError
-from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,11 +26,6 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     horizon = _horizon(older_than)
     if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
-
-    for name, saga in sorted(declared_sagas.items()):
-        with suppress(DefinitionError):  # An incomplete saga cannot run.
-            if (timeout := timeout_of(saga)) > older_than:
-                emit(PURGE_TOO_EARLY(name, age=plain_timedelta(older_than), timeout=plain_timedelta(timeout)))
 
     return lambda store: _purge(store, horizon, batch_size)
 

@@ -197,12 +197,9 @@ def test_session_in_last_place_may_have_a_loose_annotation(hint, caplog):
     assert not caplog.records
 
 
-@pytest.mark.provokes("session-annotation")
-def test_concrete_class_in_place_of_the_session_gets_a_warning(caplog):
-    step = service(sessionmaker()).transaction(row_for_session)
-
-    assert step.takes_session
-    assert "row_for_session gets its session in `room: " in caplog.text
+def test_concrete_class_in_place_of_the_session_is_refused():
+    with pytest.raises(DefinitionError, match="row_for_session would get its session in `room: "):
+        service(sessionmaker()).transaction(row_for_session)
 
 
 def test_former_caller_of_a_step_is_told_that_nothing_ran():

@@ -1,16 +1,13 @@
 """Parents and handlers in embedded mode on SQLite, through the blocking client."""
 
-import logging
 from datetime import timedelta
 
 import pytest
-from sqlalchemy import create_engine
-from sqlalchemy.orm import sessionmaker
 
 import amends
-from amends import Committed, CompensationFailed, Retry, Saga, barrier
+from amends import Committed, CompensationFailed, Retry
 from tests.support.waiting import eventually_blocking
-from tests.system.sagas.children.depot import OSLO, TWO_PARCELS, Delivery, Depot, Parcel, delivered, order, ship
+from tests.system.sagas.children.depot import OSLO, TWO_PARCELS, Delivery, Depot, delivered, order, ship
 
 TIMEOUT = timedelta(seconds=60)
 
@@ -47,28 +44,6 @@ def test_an_open_saga_calls_its_handler(tmp_path):
             assert isinstance(saga.abort(), CompensationFailed)
         eventually_blocking(lambda: depot.letters, what="the handler")
     assert [(letter.saga_id, letter.error_reason) for letter in depot.letters.values()] == [("s", "FROZEN")]
-
-
-@pytest.mark.parametrize(
-    ("days", "is_warned"), [pytest.param(80, True, marks=pytest.mark.provokes("purge-too-early")), (81, False)]
-)
-def test_a_purge_warns_of_a_saga_that_outlasts_its_age(tmp_path, caplog, days, is_warned):
-    leg = Saga("long-leg", input=Parcel, timeout=timedelta(days=40))
-    tour = Saga("long-tour", input=Parcel)
-    leg.sleep("travel", timedelta(days=39))
-    for name in ("out", "back"):
-        tour.retriable(name, leg(tour.input))
-    incomplete = Saga("long-draft", input=Parcel)
-    incomplete.step("no_undo", leg(incomplete.input))
-    engine = create_engine(f"sqlite:///{tmp_path / 'service.db'}")
-    barrier.TABLES.create_all(engine)
-
-    with caplog.at_level(logging.WARNING, "amends.barrier"):
-        assert barrier.purge(sessionmaker(engine), older_than=timedelta(days=days)) == 0
-
-    engine.dispose()
-    assert (f"than {days} days, but saga 'long-tour' may run for 80 days, 1:00:00" in caplog.text) is is_warned
-    assert "long-leg" not in caplog.text
 
 
 @pytest.mark.slow
