@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.ledger import Measures, StoredSaga
     from amends_coordinator.ports.ledger.function_failures import FailingSaga
     from amends_coordinator.ports.ledger.holds import Hold
-    from amends_coordinator.ports.ledger.queues import QueueSize, QueueSummary, Retries
+    from amends_coordinator.ports.ledger.queues import QueueSize, QueueSummary, Retries, SlotHolder
     from amends_coordinator.ports.ledger.waiting import WaitReason
 
 NOTICEABLE_US = 5_000_000
@@ -43,6 +43,7 @@ class QueueReport(NamedTuple):
         has_replies: Whether the participant has replied at all.
         rate: Replies per second.
         example: One of the sagas, if the report counts those of a function that fail for one reason.
+        holders: The calls of all nodes that hold the slots of the `total_concurrency` for which the queue waits.
     """
 
     name: QueueName
@@ -53,6 +54,7 @@ class QueueReport(NamedTuple):
     has_replies: bool = False
     rate: float = 0.0
     example: FailingSaga | None = None
+    holders: Sequence[SlotHolder] = ()
 
 
 class Waits:
@@ -285,9 +287,11 @@ def _has_moved_since_outage(report: QueueReport, call: Intent) -> bool:
 def _merge(summaries: Sequence[QueueSummary]) -> dict[QueueName, QueueReport]:
     """Combine the nodes' summaries. The node at which a queue has stood still longest describes it."""
     rates = defaultdict[QueueName, float](float)
+    holders = defaultdict[QueueName, list["SlotHolder"]](list)
     waits = defaultdict[QueueName, list[QueueReport]](list)
     for summary in summaries:
         rates[summary.name] += summary.rate
+        holders[summary.name] += summary.holders
         if (wait := summary.wait) is not None:
             moved_time = max(summary.began_time, summary.reply_time or summary.began_time)
             has_replies = summary.reply_time is not None
@@ -304,5 +308,6 @@ def _merge(summaries: Sequence[QueueSummary]) -> dict[QueueName, QueueReport]:
             length=sum(report.length for report in reports),
             oldest_time=min(report.oldest_time for report in reports),
             rate=rates[name],
+            holders=holders[name],
         )
     return merged

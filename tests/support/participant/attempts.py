@@ -104,7 +104,14 @@ class Directory:
 
 def queue_key_of(request):
     is_action = request.direction is Direction.ACTION
-    return QueueKey(request.participant, request.method, is_action, request.code_versions, request.address_index)
+    return QueueKey(
+        request.participant,
+        request.method,
+        is_action,
+        request.code_versions,
+        request.address_index,
+        request.is_long_step and request.address_index is not None,
+    )
 
 
 class Caller:

@@ -33,7 +33,7 @@ class QueueExchange:
                 await progress.has_work.wait()
             progress.has_work.clear()
             await asyncio.sleep(INTERVAL_S)  # Most waits are over by then, and cost no write.
-            progress.summarize(self._waits())
+            progress.summarize(self._waits(), self._context.participants.slot_holders)
             if progress.own or self._is_published:
                 with suppress(LedgerUnavailableError, NodeFencedError):  # `Membership` handles both.
                     await self._exchange()

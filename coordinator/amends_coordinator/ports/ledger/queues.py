@@ -38,6 +38,15 @@ class QueueName(NamedTuple):
         return f"{self.method} at {self.participant}"
 
 
+class SlotHolder(Struct, frozen=True, kw_only=True):
+    """The call that holds a slot of a `total_concurrency`, and the address of its worker."""
+
+    saga_id: str
+    step: str
+    address: str
+    has_outlived_call: bool = False
+
+
 class QueueWait(Struct, frozen=True, kw_only=True):
     """The calls of one queue that wait at one node. All fields but the count describe the call that goes next.
 
@@ -65,6 +74,7 @@ class QueueSummary(Struct, frozen=True, kw_only=True):
         rate: The replies to this node per second.
         instance_id: One of the participant's instances, or "". Each embedded node has an instance of its own.
         has_unanswered: An attempt of this node has gone unanswered since the participant's last reply.
+        holders: This node's calls that hold the slots for which the queue waits, here or at a peer.
     """
 
     name: QueueName
@@ -76,6 +86,7 @@ class QueueSummary(Struct, frozen=True, kw_only=True):
     rate: float
     instance_id: str
     has_unanswered: bool = False
+    holders: tuple[SlotHolder, ...] = ()
 
 
 class Retries(NamedTuple):

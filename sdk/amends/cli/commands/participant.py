@@ -14,13 +14,14 @@ from rich.text import Text
 from amends._operator.connection import MAX_PAGE_SIZE
 from amends._operator.failing import failing_heading
 from amends._operator.filters import read_headers
+from amends._operator.queues import slot_holders
 from amends._shared.formats import LONGEST_NAME, LONGEST_WAIT, cut, instant, time_since
 from amends._shared.inputs import clean
 from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import command_group, trimmed, user_path
 from amends.cli.render.show import BAD, QUIET, columns, print_lines
-from amends.v1.operator_service_pb2 import FailingMethod, GetQueueStatisticsRequest, QueueStatistics
+from amends.v1.operator_service_pb2 import FailingMethod, GetQueueStatisticsRequest, QueueStatistics, SlotHolder
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
     ListParticipantsRequest,
@@ -136,6 +137,7 @@ def queues(
 
     OLDEST is the longest wait. RATE counts the answers of the last 30 s, and STILL FOR is the time without one.
     Both are measured only while calls wait for a slot. Retries are counted in the 10,000 sagas that are due next.
+    If calls wait for a total_concurrency, a second table names the saga and the worker that hold each slot.
     """
     response = call(coordinator, lambda api: api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
     if as_json:
@@ -150,6 +152,10 @@ def queues(
     else:
         typer.echo("no calls are queued", err=True)
         typer.echo("for sagas that rolled back after their retries, run: amends saga list --given-up", err=True)
+
+    if holders := slot_holders(response.queues):
+        typer.echo()
+        print_lines(columns(["SLOT HELD BY SAGA", "STEP", "WORKER", "HANDLER"], list(map(_holder_row, holders))))
 
 
 def _failing_lines(failing: FailingMethod) -> Iterator[Text]:
@@ -170,6 +176,15 @@ def _queue_row(queue: QueueStatistics) -> list[Text]:
         Text(f"{queue.reply_rate:.2f}/s" if queue.HasField("progress_time") else "-"),
         Text(time_since(queue.progress_time)),
         Text(cut(queue.waits_for, LONGEST_WAIT)),
+    ]
+
+
+def _holder_row(holder: SlotHolder) -> list[Text]:
+    return [
+        Text(cut(holder.saga_id, LONGEST_WAIT), "bold"),
+        Text(cut(holder.step)),
+        Text(cut(holder.address)),
+        Text("has outlived its call", BAD) if holder.has_outlived_call else Text("within its call"),
     ]
 
 

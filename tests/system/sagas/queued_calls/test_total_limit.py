@@ -398,6 +398,10 @@ async def test_cli_console_and_metrics_show_the_limit_and_its_use(serve):
 
     handles = await start_all(node, saga, 5)
     await until_listed(node, cause, "participant", "queues", "--json")
+    await eventually(lambda: len(vendor.running) == 2, what="a full limit")
+    holder_ids = [handles[int(name.removeprefix("convert-"))].saga_id for name in vendor.running]
+    for saga_id in holder_ids:
+        await until_listed(node, saga_id, "participant", "queues")
     async with (
         serve_console(Config(coordinator=node.address, port=0)) as url,
         httpx.AsyncClient(trust_env=False, timeout=30) as browser,
@@ -407,6 +411,7 @@ async def test_cli_console_and_metrics_show_the_limit_and_its_use(serve):
     vendor.is_open.set()
 
     assert cause in page
+    assert {handle.saga_id for handle in handles if f'href="/sagas/{handle.saga_id}"' in page} == set(holder_ids)
     for name in ("total_concurrency_limit", "total_concurrency_used", "participant_in_flight"):
         (line,) = (line for line in metrics.splitlines() if line.startswith(f"amends_{name}{{"))
         assert float(line.split()[-1]) == 2

@@ -25,12 +25,15 @@ from amends_coordinator.ports.ledger.queues import CAPACITY, QueueName, QueueSum
 from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
+    from typing import TypeAlias
 
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.clock import Clock
-    from amends_coordinator.ports.ledger.queues import QueueWait, SharedLimit
+    from amends_coordinator.ports.ledger.queues import QueueWait, SharedLimit, SlotHolder
     from amends_coordinator.ports.participants import Directory, QueueKey
+
+    _HoldersOf: TypeAlias = Callable[[str, Collection[SharedLimit]], tuple[SlotHolder, ...]]
 
 PATIENCE_US = 500_000
 """A compensation waits this long before other nodes yield to it. A shorter wait would end before they hear of it."""
@@ -154,7 +157,7 @@ class QueueProgress:
                 yielded.update(_limits_owed_to(contender, queue, turn_time))
         return yielded
 
-    def summarize(self, waits: Mapping[QueueName, QueueWait]) -> None:
+    def summarize(self, waits: Mapping[QueueName, QueueWait], holders_of: _HoldersOf) -> None:
         """Replace `own` with the queues of each participant at which calls wait, here or at a peer."""
         now = self._clock.now()
         last_heard_time = max(self._heard_times.values(), default=now)
@@ -168,10 +171,12 @@ class QueueProgress:
             record.update(waits.get(name), now)
         busy = {name.participant for name, record in self.records.items() if record.wait}
         busy.update(summary.name.participant for summary in self.of_peers if summary.wait)
-        self.own = [self._summary(name, now) for name in self.records if name.participant in busy]
+        self.own = [self._summary(name, now, holders_of) for name in self.records if name.participant in busy]
 
-    def _summary(self, name: QueueName, now: Instant) -> QueueSummary:
+    def _summary(self, name: QueueName, now: Instant, holders_of: _HoldersOf) -> QueueSummary:
         record = self.records[name]
+        waits = [record.wait, *(summary.wait for summary in self.of_peers if summary.name == name)]
+        limits = {limit for wait in waits if wait for limit in wait.limits}
         return QueueSummary(
             name=name,
             published_time=now,
@@ -182,6 +187,7 @@ class QueueProgress:
             rate=record.measure_rate(now),
             instance_id=min(self._instance_ids(name), default=""),
             has_unanswered=name.participant in self._unanswered_times,
+            holders=holders_of(name.participant, limits) if limits else (),
         )
 
     def observe(self, summaries: Iterable[QueueSummary]) -> None:

@@ -23,7 +23,7 @@ from amends.participant._dispatch.call import (
     ServedMethod,
     served_method,
 )
-from amends.participant._dispatch.concurrency import CallsInFlight, run_sync, wait_in_thread
+from amends.participant._dispatch.concurrency import CallsInFlight, StillRunningError, run_sync, wait_in_thread
 from amends.participant._dispatch.handler_contexts import SyncServerContext
 from amends.participant._dispatch.servers.error_masking import mask_sync_errors
 from amends.participant._dispatch.step_calls import StepCalls
@@ -105,6 +105,9 @@ class _BlockingExecutor(Executor):
 
     async def wait(self, other: Future[None], step: StepContext) -> None:
         wait_in_thread(other, step)
+        if isinstance(self.context, SyncServerContext) and self.context.has_ended():
+            # No `total_concurrency` would count the handler of this call.
+            raise StillRunningError("the call ended while it waited for a copy of itself or for its action")
 
     async def sleep(self, duration_s: float) -> None:
         time.sleep(duration_s)  # noqa: ASYNC251 - this thread has no event loop
