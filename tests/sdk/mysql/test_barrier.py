@@ -98,6 +98,24 @@ async def test_barrier_table_must_be_innodb(database, caplog):
     assert database.rows() == {}
 
 
+async def test_stored_rejection_keeps_its_message_over_a_latin1_connection(postgres_database):
+    message = "Zürich, 東京 and \N{TICKET} are sold out"
+    attempts = []
+
+    def body(session):
+        attempts.append(session)
+        raise Rejected(message)
+
+    with outside_engine(postgres_database) as engine:
+        make_tables(engine)
+    url = f"{postgres_database}?charset=latin1"
+    async with database_at(url, plain=True) as database, declared_step(database, body) as call:
+        answers = [await call(), await call()]
+
+    assert [answer.text for answer in answers] == [message, message]
+    assert len(attempts) == 1
+
+
 async def test_key_that_the_table_would_cut_is_refused(database, caplog):
     async with running_participant(database) as participant:
         assert (await participant.do(Step(saga_id="s", ledger="x" * 256))).code is UNKNOWN

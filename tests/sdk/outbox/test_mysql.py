@@ -3,17 +3,19 @@
 import asyncio
 import random
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
-from sqlalchemy import exc, text
+from sqlalchemy import exc, select, text
 
 from amends import outbox
 from amends._storage.outbox.rows import new_row
 from amends.outbox.tables import OUTBOX
 from tests.sdk.outbox.databases import QUICK, OutboxDatabase, publish_text, texts
 from tests.support import mysql
-from tests.support.waiting import eventually, eventually_blocking
+from tests.support.django_app import django_database
+from tests.support.waiting import eventually, eventually_blocking, pause
 
 pytestmark = [mysql.ONLY, pytest.mark.conformance]
 
@@ -55,6 +57,61 @@ async def test_refused_key_holds_back_no_key_that_resembles_it(database):
         await eventually(lambda: len(publisher.events) == 3, what="the other keys arrive")
 
     assert {event.key for event in publisher.events} == set(others)
+
+
+@pytest_asyncio.fixture(params=["latin1-sync", "latin1-async", "latin1-django", "utf8-sync"])
+async def narrow(request, postgres_database):
+    """The same database, over connections whose character set lacks some characters. utf8 has three bytes."""
+    charset, kind = request.param.split("-")
+    narrow = OutboxDatabase(f"{postgres_database}?charset={charset}", threaded=kind != "async")
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(narrow.close)
+        if kind == "django":
+            connected = django_database(postgres_database, OPTIONS={"charset": charset})
+            narrow.alias = await stack.enter_async_context(connected)
+        yield narrow
+
+
+async def test_relay_sends_each_event_once_and_unchanged_over_any_character_set(database, narrow):
+    class Slow(outbox.MemoryPublisher):
+        async def publish(self, event):
+            await super().publish(event)
+            await pause(0.1)  # The relay polls several times before the acknowledgement.
+
+    def publish(session, word):
+        outbox.publish(word, word, word.encode(), content_type="a/b", headers={"x": word}, session=session)
+
+    words = ["Zürich", "東京", "大阪", "??", "\N{TICKET}"]
+    publisher = Slow()
+    await database.run(lambda session: [publish(session, word) for word in words])
+
+    async with narrow.relay(publisher, QUICK):
+        await publisher.received(len(words))
+
+    sent = [(event.topic, event.key, event.payload.decode(), event.headers["x"]) for event in publisher.deliveries]
+    assert sent == [(word,) * 4 for word in words]
+    assert database.written() == []
+
+
+async def test_relay_records_any_error_over_any_character_set(database, narrow):
+    publisher = outbox.MemoryPublisher()
+    publisher.faults["a"] = outbox.PublishError("東京 \N{TICKET}")
+    await database.publish("a", "text")
+
+    async with narrow.relay(publisher, QUICK):
+        await database.until(lambda: database.refusals() > 0, what="the failure is recorded")
+
+    with database.sync_sessions() as session:
+        assert session.scalar(select(OUTBOX.c.last_error)) == "PublishError: 東京 \N{TICKET}"
+
+
+@pytest.mark.parametrize("narrow", ["latin1-sync", "latin1-async"], indirect=True)
+async def test_latin1_connection_writes_any_payload_but_only_its_own_keys(database, narrow):
+    await narrow.publish("Zürich", "東京")
+    with pytest.raises(outbox.OutboxUseError, match="charset=utf8mb4"):
+        await narrow.publish("東京", "text")
+
+    assert database.written() == [("Zürich", "東京")]
 
 
 async def test_open_transaction_does_not_stall_the_relay(database):

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from amends._storage.dialects.base import Dialect, Execute, Values
-from amends._storage.sql import insert_sql
+from amends._storage.sql import insert_sql, parameters_sql
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Sequence
     from datetime import datetime
 
 NAMES = ("mysql", "mariadb")
@@ -51,6 +51,9 @@ _SQLSTATES = {
     **dict.fromkeys((1053, 1927, 2006, 2013, 4031), "08006"),  # a lost connection
 }
 _INCOMPLETE_ROLLBACK = 1196
+
+_FREE_TEXTS = ("message", "reason", "error")
+"""The parameters that may have any character."""
 
 _LITERAL_OR_COMMENT = re.compile(
     r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|/\*M?!\d*|/\*.*?\*/|\*/|(?:--\s|\#)[^\n]*""", re.DOTALL
@@ -88,10 +91,6 @@ class Mysql(Dialect):
     touch = "create_time = create_time + INTERVAL 1 MICROSECOND"
     and_touch = f", {touch}"
 
-    # Even utf8mb4_bin ignores trailing spaces, and the two servers share no collation that does not.
-    event_key = 'CAST("key" AS BINARY)'
-    has_event_key = f'"key" = %(key)s AND {event_key} = %(key)s'
-
     restore_lock_wait = (
         "SET innodb_lock_wait_timeout = CAST(COALESCE(@amends_row_wait, @@innodb_lock_wait_timeout) AS UNSIGNED), "
         "lock_wait_timeout = CAST(COALESCE(@amends_table_wait, @@lock_wait_timeout) AS UNSIGNED), "
@@ -102,8 +101,15 @@ class Mysql(Dialect):
     failing_sql = "SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1317, MESSAGE_TEXT = 'injected_by_the_fault_matrix'"
 
     def adapt(self, sql: str, values: Values) -> tuple[str, Values]:
-        """Our statements have no double quote in a literal."""
-        return super().adapt(sql.replace('"', "`").replace(" AS TEXT)", " AS CHAR)"), values)
+        """Our statements have no double quote in a literal.
+
+        The connection's character set may lack a character, so text is read as bytes, and sent as hexadecimal digits.
+        """
+        for name in _FREE_TEXTS:
+            if isinstance(text := values.get(name), str):
+                sql = sql.replace(f"%({name})s", _from_hex(name))
+                values = {**values, name: text.encode().hex()}
+        return super().adapt(sql.replace('"', "`").replace(" AS TEXT)", " AS BINARY)"), values)
 
     def sqlstate_of(self, driver: BaseException) -> str | None:
         """MySQL's own SQLSTATE is HY000 for most of these errors."""
@@ -206,6 +212,11 @@ class Mysql(Dialect):
         for number in sorted({key_hash % KEY_LOCKS for key_hash in hashes}):
             execute(f"{insert} {self.if_lease_exists}", {"name": f"lock {number}"})
 
+    def has_event_key(self, keys: Sequence[str]) -> tuple[str, Values]:
+        """The first comparison uses the index. The second is exact, because utf8mb4_bin ignores trailing spaces."""
+        values = {f"key{number}": key.encode().hex().upper() for number, key in enumerate(keys)}
+        return f'"key" IN ({", ".join(map(_from_hex, values))}) AND HEX("key") IN ({parameters_sql(values)})', values
+
     def begin_relay(self, execute: Execute) -> None:
         """At SERIALIZABLE, the relay's reads would wait for writers. At READ UNCOMMITTED, they would see too much."""
         self._set_for_transaction(execute, "TRANSACTION ISOLATION LEVEL READ COMMITTED")
@@ -230,6 +241,11 @@ class Mysql(Dialect):
                 raise
             return False
         return True
+
+
+def _from_hex(parameter: str) -> str:
+    """Without the column's collation, MariaDB would sort all rows of an event key instead of following its index."""
+    return f"CONVERT(UNHEX(%({parameter})s) USING utf8mb4) COLLATE utf8mb4_bin"
 
 
 def _knows_tables(owner: object) -> bool:
