@@ -2,6 +2,8 @@
 
 The skipped attempts are charged to the budget, and their time passes as one long backoff. The last attempts before each
 limit are still made. So the call reaches the same limit at about the same time, and the usual rules end it.
+
+The overtime of a pivot whose fault never ends is skipped as a whole, and its time does not pass.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ if TYPE_CHECKING:
 
 def with_skipped_retries(draft: Draft, intent: Intent, charged: Charge, *, repeats_for_us: float) -> Charge:
     """Add the retries of the next `repeats_for_us` to the charge of an attempt, as if they all failed in its way."""
-    if charged.spent:
-        return charged
     call = draft.plan.by_name[intent.step].call(intent.direction)
+    if charged.spent:
+        skips_overtime = call.overtime_us and math.isinf(repeats_for_us)
+        return structs.replace(charged, spent_us=call.overtime_us) if skips_overtime else charged
     retry = call.retry
     if charged.spent_us >= retry.total_timeout_us:
         return charged  # A requested delay has outlasted the budget, so only one attempt is left.

@@ -183,6 +183,9 @@ class Causes:
         if step.has_pieces and (step.undo == "ticket" or step.on_unknown == "PARK"):
             return True  # A rollback stops the step, which then has no outcome and no response.
         is_refused = step.undo_behavior == "reject" or self._meets_old_instance(step)  # its action may have no row
+        is_refused = (
+            is_refused or bool(step.window_s) or self._outlives_service_window(step)
+        )  # its key may be forgotten
         return self.can_fail(step) or self.can_be_unknown(step) or is_refused or step.defers_undo
 
     @property

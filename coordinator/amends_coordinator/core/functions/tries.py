@@ -17,7 +17,7 @@ from amends_coordinator.core.added_steps import plan_of
 from amends_coordinator.core.explanations.assumptions import assumptions_of_undo
 from amends_coordinator.core.functions.launches import change_state, state_of
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState
-from amends_coordinator.core.settle import action_of, new_intent, park_foreign_undo, schedule_retry
+from amends_coordinator.core.settle import action_of, new_intent, park_unsafe_undo, schedule_retry
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.core.transitions import IntentMove
 
@@ -56,7 +56,7 @@ def compensate_alone(draft: Draft, step: StepPlan) -> None:
     if action.state is IntentState.SUCCEEDED and guards.rests_on_assumption(step, action):
         for assumption in assumptions_of_undo(step, action):
             draft.assume(assumption, step.name)
-    if not park_foreign_undo(draft, step):
+    if not park_unsafe_undo(draft, step):
         schedule_retry(draft, new_intent(draft, step, Direction.COMPENSATION), 0)
 
 

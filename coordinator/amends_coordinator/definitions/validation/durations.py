@@ -43,6 +43,9 @@ SHORT_BUDGET = Budget(*SHORT_DEFAULTS_US)
 LONG_BUDGET = Budget(*LONG_DEFAULTS_US)
 """For calls that must succeed: actions after the point of no return, compensations and lookups."""
 
+OVERTIME_US = HOUR_US
+"""How long after its first attempt a pivot is still repeated through an outage. Providers keep keys for longer."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DurationRule:

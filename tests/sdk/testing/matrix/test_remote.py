@@ -5,9 +5,19 @@ from contextlib import nullcontext
 import grpc
 import pytest
 
-from amends import Committed
-from amends.testing import FaultMatrix
-from tests.sdk.testing.plain_stock import TEA, ObeysLacksResponse, ReleasesById, Stock, sale, sale_by_id, serving
+from amends import Committed, Guarantee, Saga
+from amends.testing import FaultMatrix, Rehearsal, run
+from tests.sdk.testing.plain_stock import (
+    TEA,
+    ObeysLacksResponse,
+    Release,
+    ReleasesById,
+    Reserve,
+    Stock,
+    sale,
+    sale_by_id,
+    serving,
+)
 
 pytestmark = pytest.mark.virtual_time
 
@@ -130,3 +140,31 @@ def test_concurrent_sagas_share_a_remote():
         results = [matrix.run(case) for case in matrix.cases()]
 
     assert [result.report() for result in results if not (result.consistent and result.met)] == []
+
+
+@pytest.mark.parametrize("by_key", [True, False])
+@pytest.mark.invariant("S4")
+def test_hold_that_answers_on_its_retry_is_proven_only_if_it_is_released_by_key(by_key):
+    """The first attempt may still arrive. Only a service that stores keys is sure to ignore it."""
+
+    class LosesFirstReply(Stock):
+        def reserve(self, request, headers, context):
+            response = super().reserve(request, headers, context)
+            if len(self.calls) == 1:
+                context.abort(grpc.StatusCode.UNAVAILABLE, "the reply is lost")
+            if len(self.calls) == 2:
+                context.set_trailing_metadata([("amends-abort-bin", b"changed my mind")])
+            return response
+
+    saga = Saga("sale", input=type(TEA))
+    undo = Release() if by_key else Reserve(sku=saga.input.sku, quantity=-1)
+    saga.step("reserve", Reserve(sku=saga.input.sku), compensation=undo, guarantee=Guarantee.KEY, by_key=by_key)
+
+    async def main():
+        async with Rehearsal(stock.participants()) as rehearsal:
+            return await rehearsal.run(saga, TEA)
+
+    with serving(LosesFirstReply()) as stock:
+        end = run(main)
+
+    assert (end.reason, end.unproven) == ("ABORTED_BY_STEP", not by_key)

@@ -58,7 +58,7 @@ NOW = moment(0)
 def answer_times(intent: Intent, scenario: Scenario) -> tuple[int, ...]:
     """Return the times at which an in-flight call may end: after one tick, or after its key has expired."""
     soon = max(0, intent.attempt_start_time + TICK_US)
-    return (soon, soon + LONG_US) if scenario.window or scenario.late else (soon,)
+    return (soon, soon + LONG_US) if scenario.window or scenario.overtime or scenario.late else (soon,)
 
 
 def events(saga: Saga, scenario: Scenario) -> Iterator[Event]:

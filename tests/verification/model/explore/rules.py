@@ -395,6 +395,44 @@ def never_with_a_forgotten_key(move: Move) -> Iterator[str]:
             yield f"{call} is made although its key may be forgotten"
 
 
+def never_undone_by_a_forgotten_key(move: Move) -> Iterator[str]:
+    """A compensation that needs its action's key is not sent after that key's window, unless an operator forces it."""
+    for call in move.calls:
+        step = move.saga.plan.by_name[call.step]
+        if isinstance(call, CallCompensation) and step.compensation.needs_action_key:
+            action, undo = (move.saga.intent(call.step, each) for each in (Direction.ACTION, Direction.COMPENSATION))
+            if 0 < step.action.idempotency_window_us < move.cause.at.now - action.created_time and not undo.key_forced:
+                yield f"{call} is made although its action's key may be forgotten"
+
+
+def overtime_is_limited(move: Move) -> Iterator[str]:
+    """A pivot whose budget is spent is repeated only while its key is young, and never after a bug."""
+    for call in move.calls:
+        plan = move.saga.plan.by_name[call.step].action
+        action = move.saga.intent(call.step, Direction.ACTION)
+        if not (isinstance(call, CallAction) and plan.overtime_us and action.spent_us >= plan.retry.total_timeout_us):
+            continue
+        if move.cause.at.now > action.created_time + plan.overtime_us:
+            yield f"{call} is made after its overtime"
+        if action.last_code == "UNKNOWN":
+            yield f"{call} is made in overtime, although its handler has a bug"
+
+
+def overtime_is_used(move: Move) -> Iterator[str]:
+    """An outage does not park a pivot while its overtime lasts."""
+    cause = move.cause
+    if not isinstance(cause, AttemptEnded) or cause.answer.forbids_retry:
+        return
+    plan = move.saga.plan.by_name[cause.step].action
+    before, after = (saga.intent(cause.step, Direction.ACTION) for saga in (move.before, move.saga))
+    if not plan.overtime_us or before.state is IntentState.PARKED or after.state is not IntentState.PARKED:
+        return
+    limit_us = min(plan.overtime_us, plan.idempotency_window_us or plan.overtime_us)
+    has_time = cause.at.now <= after.created_time + limit_us and after.spent_us < plan.overtime_us
+    if has_time and after.last_code == "DEADLINE_EXCEEDED":
+        yield f"{after.key} is parked by an outage before its overtime has ended"
+
+
 def compensation_has_response(move: Move) -> Iterator[str]:
     """A compensation that reads the action's response is never called without one."""
     for call in move.calls:
@@ -805,6 +843,9 @@ EVENT_CHECKS: tuple[tuple[str, Callable[[Move], Iterator[str]]], ...] = (
     ("L1", minimum_attempts_are_made),
     ("L1", chosen_maximum_delays_are_kept),
     ("S2", never_with_a_forgotten_key),
+    ("S4", never_undone_by_a_forgotten_key),
+    ("S2", overtime_is_limited),
+    ("L1", overtime_is_used),
     ("S3", runs_alone),
     ("S4", compensation_has_response),
     ("S4", conflicts_need_consent),

@@ -42,6 +42,7 @@ REDEPLOYED = "redeployed"
 """The participant of a step that may get a barrier, which makes unknown attempts of its compensation matter."""
 
 WINDOW_US = 4 * TICK_US
+OVERTIME_US = 7 * TICK_US
 SETTLE_US = TICK_US
 GRACE_US = TICK_US
 UNTIL_US = 3 * TICK_US
@@ -79,6 +80,8 @@ class Scenario:
         needs_response: The compensation's request is built from the action's response.
         undoes_by_id: Likewise behind a barrier. The handler undoes nothing if that response is missing.
         settle, window, already_done, at_most_once, park: Step options, applied to every step.
+        overtime: The pivot is repeated through an outage after its budget.
+        undoes_by_key: Each compensation finds its work only by the action's key.
         follow_up: The saga has an `on_compensated` step.
         aborts, timeouts, crashes: These events may happen.
         driver_fails: The coordinator fails on the saga repeatedly.
@@ -128,6 +131,8 @@ class Scenario:
     undoes_by_id: bool = False
     settle: bool = False
     window: bool = False
+    overtime: bool = False
+    undoes_by_key: bool = False
     already_done: bool = False
     at_most_once: bool = False
     park: bool = False
@@ -300,6 +305,7 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             rejection_in={b"declined": Rejection("DECLINED", "")}.get if scenario.declines else None,
             rejected_if="declined" if scenario.declines else "",
             idempotency_window_us=window_us,
+            overtime_us=OVERTIME_US if scenario.overtime and kind is StepKind.PIVOT else 0,
             is_repeatable=is_repeatable,
             barrier_annotated=scenario.rolls,
         ),
@@ -308,7 +314,8 @@ def step_of(name: StepName, kind: StepKind, after: tuple[StepName, ...], scenari
             timeout_us=TICK_US,
             retry=retry,
             needs_response=scenario.needs_response or scenario.undoes_by_id,
-            by_key=scenario.undoes_by_id,
+            by_key=scenario.undoes_by_id or scenario.undoes_by_key,
+            needs_action_key=scenario.undoes_by_key,
             recovered_fields=("id",) if scenario.undoes_by_id else (),
             idempotency_window_us=window_us,
             is_repeatable=is_repeatable,
