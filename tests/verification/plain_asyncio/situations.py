@@ -91,3 +91,22 @@ def called_unproven_child(comparison):
 def warned_of_wait_past_the_pivot(comparison):
     texts = ("began a call although its wait", "when the earlier wait")
     return any(text in report for report in comparison.before.reports for text in texts)
+
+
+def repeated_keyed_pivot(comparison):
+    """Whether the later release made more attempts at a pivot with a declared key than the earlier one."""
+    pivots = (node for node in comparison.program.nodes if node.kind == "pivot")
+    names = {node.name for node in pivots if "key_guarantee" in (node.options or ())}
+    before, after = (sum(each.step in names for each in run.attempts) for run in (comparison.before, comparison.after))
+    return comparison.before.needs_operator and after > before
+
+
+def compensated_after_window(comparison):
+    """Whether only the earlier release went on compensating a step that has an idempotency window and no response."""
+    names = {node.name for node in comparison.program.nodes if "idempotency_window" in (node.options or ())}
+    before = comparison.before.attempts_by_call("compensation")
+    after = comparison.after.attempts_by_call("compensation")
+    actions = comparison.after.attempts_by_call("action")
+    unanswered = [call for call, attempts in actions.items() if all(each.status_code != "OK" for each in attempts)]
+    stopped = (call for call in unanswered if len(after.get(call, ())) < len(before.get(call, ())))
+    return comparison.after.needs_operator and any(step in names for _, step in stopped)

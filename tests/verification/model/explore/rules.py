@@ -429,7 +429,7 @@ def overtime_is_used(move: Move) -> Iterator[str]:
         return
     limit_us = min(plan.overtime_us, plan.idempotency_window_us or plan.overtime_us)
     has_time = cause.at.now <= after.created_time + limit_us and after.spent_us < plan.overtime_us
-    if has_time and after.last_code == "DEADLINE_EXCEEDED":
+    if has_time and after.last_code in ("", "DEADLINE_EXCEEDED"):
         yield f"{after.key} is parked by an outage before its overtime has ended"
 
 
