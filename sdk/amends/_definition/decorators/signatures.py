@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from amends._definition.payloads import codec_of
 from amends._definition.payloads.classes import type_hints, without_none
-from amends._definition.payloads.ignored_annotations import warn_of_annotation
+from amends._definition.payloads.ignored_annotations import check_annotation
 from amends.errors import DefinitionError
 
 
@@ -34,7 +34,7 @@ def signature_of(function: Callable[..., object]) -> Signature:
 
     for name, hint in type_hints(function, include_extras=True).items():
         place = "the result" if name == "return" else f"parameter {name}"
-        warn_of_annotation(f"{place} of {function.__name__}", hint)
+        check_annotation(f"{place} of {function.__name__}", hint)
 
     resolved = [parameter.replace(annotation=hints.get(parameter.name)) for parameter in parameters]
     return Signature(resolved, hints.get("return"))

@@ -1,4 +1,4 @@
-"""A constraint or a `repr=False` mark that has no effect gets a warning, wherever a type is accepted."""
+"""A constraint or a `repr=False` mark that would have no effect is refused, wherever a type is accepted."""
 
 from dataclasses import dataclass, make_dataclass
 from datetime import timedelta
@@ -7,14 +7,28 @@ from typing import Annotated, NewType
 import msgspec
 import pytest
 from annotated_types import Interval
-from pydantic import UUID4, AfterValidator, Field, JsonValue, PastDate, PositiveInt, SecretStr, constr, create_model
+from pydantic import (
+    UUID4,
+    AfterValidator,
+    ConfigDict,
+    Field,
+    JsonValue,
+    PastDate,
+    PositiveInt,
+    SecretStr,
+    constr,
+    create_model,
+    field_validator,
+    model_validator,
+    with_config,
+)
 from typing_extensions import TypeAliasType, TypedDict
 
 from amends import DefinitionError, RunningSaga, Saga, Service, Signal
 
 MARKED = Annotated[str, Field(repr=False)]
-UNCHECKED = "does not check the constraints"
-UNMASKED = "does not mask"
+UNCHECKED = "nothing would check the constraints"
+UNMASKED = "would not mask"
 
 
 def service():
@@ -41,6 +55,7 @@ def holder(hint):
 
 
 PLACES = {
+    "parameter": parameter,
     "signal": lambda hint: Signal("extend", hint),
     "reply": lambda hint: Signal("ask", reply=hint),
     "result": result,
@@ -53,15 +68,12 @@ PLACES = {
 
 
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize(("hint", "warning"), [(PositiveInt, UNCHECKED), (MARKED, UNMASKED)])
-def test_each_place_gets_one_warning(place, hint, warning, caplog):
-    PLACES[place](hint)
-
-    (message,) = caplog.messages
-    assert warning in message
+@pytest.mark.parametrize(("hint", "problem"), [(PositiveInt, UNCHECKED), (MARKED, UNMASKED)])
+def test_each_place_refuses_the_annotation(place, hint, problem):
+    with pytest.raises(DefinitionError, match=problem):
+        PLACES[place](hint)
 
 
-@pytest.mark.provokes("unchecked-constraint")
 @pytest.mark.parametrize(
     "hint",
     [
@@ -77,15 +89,14 @@ def test_each_place_gets_one_warning(place, hint, warning, caplog):
         UUID4,
     ],
 )
-def test_each_kind_of_constraint_gets_a_warning(hint, caplog):
-    Signal("extend", hint)
-
-    assert f"{UNCHECKED} of signal 'extend'" in caplog.text
+def test_each_kind_of_constraint_is_refused(hint):
+    with pytest.raises(DefinitionError, match=f"{UNCHECKED} of signal 'extend'"):
+        Signal("extend", hint)
 
 
 @pytest.mark.parametrize("hint", [Annotated[int, Field(description="days"), "a note"], SecretStr, JsonValue])
 def test_annotation_without_a_constraint_is_accepted_in_silence(hint, caplog):
-    for declare in (parameter, *PLACES.values()):
+    for declare in PLACES.values():
         declare(hint)
 
     assert caplog.messages == []
@@ -97,23 +108,33 @@ def test_model_applies_its_constraints_and_marks_in_silence(caplog):
     assert caplog.messages == []
 
 
-@pytest.mark.provokes("unmasked-field")
-def test_mark_inside_the_field_of_a_model_gets_a_warning(caplog):
-    result(create_model("Terms", loan=(holder(MARKED), ...)))
-
-    assert f"{UNMASKED} Loan.days" in caplog.text
+def test_mark_inside_the_field_of_a_model_is_refused():
+    with pytest.raises(DefinitionError, match=f"{UNMASKED} Loan.days"):
+        result(create_model("Terms", loan=(holder(MARKED), ...)))
 
 
-def test_pydantic_field_as_the_default_of_a_dataclass_gets_a_warning(caplog):
+def test_pydantic_field_as_the_default_of_a_dataclass_is_refused():
     @dataclass
     class Card:
         number: str = Field(repr=False)
 
-    result(Card)
+    with pytest.raises(DefinitionError, match=f"{UNMASKED} Card.number"):
+        result(Card)
 
-    assert f"{UNMASKED} Card.number" in caplog.text
+
+@pytest.mark.parametrize("decorator", [field_validator("days"), model_validator(mode="before")])
+def test_pydantic_validator_of_a_plain_dataclass_is_refused(decorator):
+    check = decorator(classmethod(lambda _cls, value: value))
+
+    with pytest.raises(DefinitionError, match="nothing would apply check to Loan"):
+        result(make_dataclass("Loan", [("days", int)], namespace={"check": check}))
 
 
-def test_marked_parameter_is_refused():
-    with pytest.raises(DefinitionError, match="take a SecretStr"):
-        parameter(MARKED)
+def test_constraint_in_the_configuration_of_a_plain_dataclass_is_refused():
+    with pytest.raises(DefinitionError, match="nothing would apply str_max_length to Loan"):
+        result(with_config(ConfigDict(str_max_length=3))(holder(str)))
+
+
+def test_misspelt_declaration_is_refused():
+    with pytest.raises(DefinitionError, match=r"__amends_versions__ is unknown: .* __amends_version__"):
+        result(make_dataclass("Loan", [("days", int)], namespace={"__amends_versions__": 2}))

@@ -76,7 +76,7 @@ MISTAKES = {
     "card of unannotated must be annotated": lambda: service().step(unannotated),
     "take a list or a dict": lambda: service().step(variadic),
     "invalid default of wrong_default.note": lambda: service().step(wrong_default),
-    "constraints of constrained.counts": lambda: service().step(constrained),
+    "constraints of parameter counts of constrained": lambda: service().step(constrained),
     "takes_row.room .* primary key": lambda: service().step(takes_row),
     "return type of returns_rows.* primary key": lambda: service().step(returns_rows),
     "two_sessions must take `session": lambda: service(sessionmaker()).transaction(two_sessions),

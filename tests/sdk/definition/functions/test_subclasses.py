@@ -1,4 +1,4 @@
-"""An instance of a subclass, or of a class that was defined again, travels as the declared class."""
+"""An instance of a subclass is refused. One of a class that was defined again travels as the declared class."""
 
 from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from amends import DefinitionError, Saga, WrongMessageError
 from amends._definition.payloads import from_message, to_message
-from tests.sdk.definition.functions.recording import RecordingService, state
+from tests.sdk.definition.functions.recording import RecordingService
 
 pytestmark = pytest.mark.unit
 
@@ -64,39 +64,42 @@ def sent(cls, value):
 
 @pytest.mark.provokes("subclass-fields-dropped")
 @pytest.mark.parametrize("base", [Receipt, ReceiptModel])
-def test_pivot_that_returns_a_subclass_runs_once_and_warns_in_each_rehearsal(base, caplog):
+def test_subclass_with_more_fields_is_refused(base):
     subclass = type("Branded", (base,), {"__annotations__": {"brand": str}})
-    result = (dataclass(subclass) if base is Receipt else subclass)(cents=1, brand="visa")
-    recorder = RecordingService()
-    saga = Saga("pay", input=Payment, output=base)
-    paid = saga.pivot("pay", recorder.step("pay", Payment, base, result)(saga.input)).response
-    saga.retriable("file", recorder.step("file", base)(paid))
-    saga.output(base)(cents=0)
+    branded = (dataclass(subclass) if base is Receipt else subclass)(cents=1, brand="visa")
 
-    for _ in range(2):
-        assert state(recorder.play(saga, Payment(UUID(int=1)))) == "COMMITTED"
-        assert recorder.calls[1:] == [("file", base(cents=1))]
-    first, second = (each.message for each in caplog.records if each.name == "amends.definition")
-    assert f"Branded is sent as {base.__name__}, without its fields brand" in first
-    assert second == first
+    with pytest.raises(
+        WrongMessageError, match=f"arrive as {base.__name__}, without its own fields brand"
+    ):
+        to_message(base, branded)
 
 
-def test_subclass_without_more_fields_is_no_reason_to_warn(caplog):
-    recorder = RecordingService()
-    saga = Saga("file", input=Receipt)
-    step = recorder.step("file", Receipt)
-    saga.read_only("input", step(saga.input))
-    saga.read_only("literal", step(PrintableReceipt(1)))
-    recorder.play(saga, PrintableReceipt(1))
-    assert recorder.calls == [("file", Receipt(1))] * 2
-    assert "without its fields" not in caplog.text
+def test_subclass_that_only_has_methods_is_refused_in_a_call():
+    step = RecordingService().step("file", Receipt)
+
+    with pytest.raises(DefinitionError, match="PrintableReceipt would arrive as Receipt, without its own methods"):
+        step(PrintableReceipt(1))
 
 
-def test_union_keeps_the_nearest_declared_class():
-    assert sent(Archive, Archive([DebitReceipt(1)], DebitReceipt(1))) == Archive([Receipt(1)], CardReceipt(1))
+def test_union_keeps_each_declared_class_and_refuses_their_subclasses():
+    archive = Archive([Receipt(1)], CardReceipt(1))
+    assert sent(Archive, archive) == archive
+
+    with pytest.raises(WrongMessageError, match="DebitReceipt would arrive as CardReceipt"):
+        sent(Archive, Archive([], DebitReceipt(1)))
 
 
-def test_id_that_a_subclass_generates_is_not_shared_by_sagas():
+def test_only_an_acceptance_that_names_the_class_lets_it_arrive_as_its_base(monkeypatch):
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "subclass-fields-dropped")
+    with pytest.raises(WrongMessageError, match=r"subclass-fields-dropped:Receipt\.CardReceipt"):
+        sent(Receipt, CardReceipt(1))
+
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "subclass-fields-dropped:Receipt.CardReceipt")
+    assert sent(Receipt, CardReceipt(1)) == Receipt(1)
+
+
+def test_id_that_an_accepted_subclass_generates_is_not_shared_by_sagas(monkeypatch):
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "subclass-fields-dropped:NewPayment")
     saga = Saga("pay", input=Payment)
     with pytest.raises(DefinitionError, match=r"NewPayment\.id is computed on each call"):
         saga.pivot("pay", RecordingService().step("pay", Payment)(NewPayment()))
