@@ -24,6 +24,10 @@ failure past that point, the operator retries the step or supplies its response.
 Savepoints nest, fail, are cancelled and are compensated later. The oracle requires that such a block is undone, newest
 step first, before the next effect of its branch.
 
+Some functions end with `roll_back`, also as a child, under a lock or inside a savepoint. They write a row for each step
+that they vouch for, and some forget one until their code is fixed. Every other effect must be undone, unless its step
+has `compensation=False`, and neither the saga nor an ancestor may be rerun.
+
 A function writes a row when it catches a failure, and when `compensate` returns. The oracle requires that the step has
 no effect from that row on, and that no effect is undone twice. Only a step with `compensation=False` may keep its
 effect. The oracle also checks the class of each exception from `try_call`, the values of `now()`, `uuid()` and

@@ -64,6 +64,14 @@ def test_forgotten_abort_of_a_function_is_found(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.invariant("S4")
+def test_rollback_that_keeps_an_effect_without_its_functions_word_is_found(monkeypatch):
+    monkeypatch.setattr(guards, "permanent_effects", lambda _: ["c"])
+    reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
+    assert any("COMPENSATED; d: done=1 undone=0" in found for report in reports for found in report.violations)
+
+
+@pytest.mark.slow
 @pytest.mark.invariant("S6")
 def test_charge_after_a_cancellation_is_found(monkeypatch):
     monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)

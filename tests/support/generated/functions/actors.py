@@ -377,6 +377,7 @@ def count_functions(families, rows):
         counts["silent_runs"] += "FUNCTION_SILENT" in record.run_errors
         counts["abort_in_pivot"] += record.steps_at_abort is not None
         counts["cancelled"] += saga.failure.reason == "ORDER_CANCELLED"
+        counts["roll_backs"] += bool(saga.undone_steps)
         counts["reminders"] += any(intent.step.endswith("_reminder") for intent in saga.intents)
         counts["questions"] += bool(record.answers)
         counts["statuses"] += bool(saga.status)

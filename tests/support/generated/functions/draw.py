@@ -55,6 +55,9 @@ class FunctionDice(Dice):
     def __init__(self, seed):
         super().__init__(seed)
         self._labels = (f"s{number}" for number in itertools.count())
+        # `roll_back` has dice of its own, so that it changes only the end of a seed's programs.
+        self._ending_dice = Dice(f"{seed} roll_back")
+        self._ending_labels = (f"e{number}" for number in itertools.count())
 
     def case(self, name):
         commands = [self._command() for _ in range(self.choice((0, 1, 1, 2)))]
@@ -109,14 +112,31 @@ class FunctionDice(Dice):
             body += (syntax.Reject(),)
         elif self.chance(0.6) or self.theme in ("pivots", "cancellations"):
             final = scope._replace(depth=scope.depth + 1, may_reject=False, is_final=True)
-            rest = (self._point_of_no_return(scope), *self._block(final))
+            point = self._point_of_no_return(scope)
+            rest = (point, *self._block(final))
             if self.chance(0.15):  # The function releases a deposit at its end.
                 deposit = Call(next(self._labels), "call", flaw=self.maybe(0.2 * self.trouble, ("stuck",)))
                 rest = (syntax.Series((deposit,), rest, compensations=int(not self.is_repeatable)),)
             body += rest
+            if scope.may_reject and not _races_call(point):
+                body += self._late_rollback()
 
         parents = ("step", "pivot") + ("declined",) * scope.may_reject
         return Program(body, definition, self.maybe(0.2, parents))
+
+    def _late_rollback(self):
+        """Return nothing, or some steps that a rollback treats differently and then `roll_back`."""
+        dice = self._ending_dice
+        if not dice.chance(0.5 if self.theme in ("locks", "reruns") else 0.25):
+            return ()
+
+        forms = dice.sample(("on_compensated", "mail", "try", "retriable", "try_final"), dice.choice((0, 1, 2)))
+        steps = [Call(next(self._ending_labels), form) for form in forms]
+        ending = syntax.RollBack(forgets=dice.chance(0.3 * self.trouble))
+        if dice.chance(0.25):
+            flaw = dice.maybe(0.3 * self.trouble, ("stuck", "slow"))
+            ending = syntax.Savepoint((Call(next(self._ending_labels), "try", flaw=flaw), ending))
+        return (*steps, ending)
 
     def _definition(self, outer):
         favorites = THEME_DEFINITIONS.get(self.theme)
@@ -328,6 +348,13 @@ class FunctionDice(Dice):
             participant = self.choice(("left", "worker"))
             return Incident(kind, self.moment(), duration_s=self.choice((2, 20)), participant=participant)
         return Incident(kind, at_count=self.randint(1, {"repeat_launch": 3, "lose_write_reply": 20}.get(kind, 50)))
+
+
+def _races_call(point):
+    """Whether a call runs beside a point of no return. Timing then decides whether it keeps its compensation."""
+    while isinstance(point, Try):
+        point = point.handler[-1]
+    return isinstance(point, Gather)
 
 
 def draw_function_scenario(seed):

@@ -3,7 +3,8 @@
 * `duplicated`: an effect or its compensation happened twice.
 * `wrong-effect`: an effect or a child is not in the program, has another value, or comes before a wait has ended.
 * `effect-lost`: the saga went on without an effect, or committed and undid one that the function wanted.
-* `effect-left`: the saga rolled back and kept an effect, or undid one that never happened.
+* `effect-left`: the saga rolled back and kept an effect that nobody had vouched for, or undid one that never happened.
+* `wrong-vouching`: the saga shows other `undone_steps` than its function has named.
 * `told-too-early`: a function caught a step's failure, or `compensate` returned, and the effect remained or came later.
 * `half-a-block`: a step of an undone savepoint kept its effect until the function's next effect, or until the commit.
 * `wrong-exception`: `try_call` reported a fault as a rejection, or a rejection as a fault.
@@ -35,6 +36,7 @@ from tests.support.generated.functions.syntax import (
     MAILS,
     NOTICE,
     OPERATOR_OUTPUT,
+    RETURNED,
     SHORT_TIMEOUT_S,
     TRIES,
     Child,
@@ -103,7 +105,7 @@ def _judge_family(family, rows_by_saga, has_faults):
         unjudged.remove(saga_id)
 
     yield from (Violation("wrong-effect", saga_id, "no program starts this saga") for saga_id in sorted(unjudged))
-    yield from (Violation(rule, name, text) for rule, text in _check_rerun(family))
+    yield from (Violation(rule, name, text) for rule, text in _check_rerun(family, rows_by_saga))
 
 
 def _check_answers(record):
@@ -119,15 +121,25 @@ def _check_answers(record):
             yield f"the question {value} got {answers} instead of {expected}"
 
 
-def _check_rerun(family):
+def _vouched(saga, rows_by_saga):
+    """Return the steps that a function has named in `roll_back`, if its saga has then rolled back."""
+    rows = rows_by_saga.get(saga.saga_id, ()) if saga.state == Saga.STATE_COMPENSATED else ()
+    return {row.step for row in rows if row.kind == "vouched"}
+
+
+def _check_rerun(family, rows_by_saga):
     root = family.records[family.case.name]
     originals = [record.saga for saga_id, record in family.records.items() if "~re-run" not in saga_id]
     names = [saga.definition_name for saga in originals]
     takes_signals = not all(name.endswith(("plain", "locked")) for name in names)
     is_unwanted = family.case.rerun == "by_filter" and "abort_accepted" in root.events
-    is_safe = root.saga.state == Saga.STATE_COMPENSATED and not takes_signals
+    has_vouched = any(_vouched(saga, rows_by_saga) for saga in originals)
+    is_safe = root.saga.state == Saga.STATE_COMPENSATED and not (takes_signals or has_vouched)
     if "rerun" in root.events and (is_unwanted or not is_safe):
-        yield "rerun-unsafe", "it has committed, takes signals or was aborted"
+        yield (
+            "rerun-unsafe",
+            "it has committed, takes signals, was aborted or has vouched for an effect",
+        )
 
     # A child that never started may still be in the history, with its signals.
     child_ids = {intent.child_saga_id for saga in originals for intent in saga.intents} - {""}
@@ -285,7 +297,7 @@ class _SagaOracle:
         yield from (("duplicated", f"{step} has two children") for step, count in commits.items() if count > 1)
 
         required = {earlier for name in self._done & self._steps.keys() for earlier in self._steps[name].after}
-        if outcome_of(self._saga) in (self._reference.output, "GIVEN_UP", "SCRIPTED", "SIGNAL_TIMED_OUT"):
+        if outcome_of(self._saga) in (self._reference.output, "GIVEN_UP", "SCRIPTED", "SIGNAL_TIMED_OUT", RETURNED):
             required |= self._reference.required
         if self._is_committed:
             required -= self._notices
@@ -324,9 +336,14 @@ class _SagaOracle:
     def _check_rollback(self):
         if not self._has_cause():
             yield "wrong-outcome", f"it rolled back with {self._saga.failure.reason}: {self._saga.failure.message}"
-        if "abort_refused" in self._record.events and self._saga.function:
+
+        vouched = _vouched(self._saga, self._rows_by_saga)
+        if vouched != set(self._saga.undone_steps):
+            yield "wrong-vouching", f"it shows {self._saga.undone_steps}, and its function named {sorted(vouched)}"
+        is_own_decision = vouched and self._saga.failure.reason == RETURNED
+        if "abort_refused" in self._record.events and self._saga.function and not is_own_decision:
             yield "abort-ignored", "it rolled back after an abort was too late"
-        if unbalanced := (self._done - self._notices - self._mails) ^ self._undone:
+        if unbalanced := (self._done - self._notices - self._mails - vouched) ^ self._undone:
             yield "effect-left", f"{sorted(unbalanced)} were not both done and undone"
 
     def _check_order(self):

@@ -46,6 +46,10 @@ class _GroupError(_RejectedError):
     """The exception group of a `TaskGroup`. A `Gather` collects only the failure of a single step."""
 
 
+class _RolledBackError(Exception):
+    """The function has called `roll_back`, which nothing catches."""
+
+
 class Reference:
     """What a program does if nothing stops it.
 
@@ -97,14 +101,19 @@ class Reference:
         try:
             self._block(_body_of(program), path, "")
             self.output = path.value
+        except _RolledBackError:
+            self.reasons = (syntax.RETURNED,)
         except _RejectedError as rejection:
             self.reasons = rejection.args
-            is_final = any(self.steps[name].statement.form in ("pivot", "retriable") for name in path.done)
+            is_final = self._is_past_point_of_no_return(path)
             if (is_final or "RESOLVED_DID_NOT_HAPPEN" in self.reasons) and not isinstance(rejection, _DeclinedError):
                 self.run_errors.add("FUNCTION_RAISED")  # It cannot roll back past its point of no return.
 
         self.required = path.done
         self.statuses = path.statuses
+
+    def _is_past_point_of_no_return(self, path):
+        return any(self.steps[name].statement.form in ("pivot", "retriable") for name in path.done)
 
     def _block(self, body, path, suffix):
         for statement in body:
@@ -287,6 +296,13 @@ class Reference:
 
     def _evaluate_reject(self, _reject, _path, _suffix):
         raise _RejectedError("GIVEN_UP")
+
+    def _evaluate_rollback(self, roll_back, path, _suffix):
+        if not self._is_past_point_of_no_return(path):
+            raise _RejectedError(syntax.RETURNED)
+        if roll_back.forgets:
+            self.run_errors.add("FUNCTION_RAISED")
+        raise _RolledBackError
 
     def _evaluate_bug(self, _bug, _path, _suffix):
         self.run_errors.add("FUNCTION_RAISED")

@@ -32,6 +32,7 @@ from tests.support.generated.functions.syntax import (
     NOTICE,
     NOTIFYING,
     READS,
+    RETURNED,
     SHORT_TIMEOUT_S,
     TRIES,
     UNDOABLE_TRIES,
@@ -324,6 +325,7 @@ class Interpreter:
         self._value = job.value
         self._order = ""
         self._is_in_savepoint = False
+        self._permanent = {}  # The form of each step that a rollback would leave. The copies share it.
 
     async def run(self):
         await self._block(decode(self._job.program).body, "")
@@ -374,8 +376,14 @@ class Interpreter:
             task.now_s = self._saga.now().timestamp() - self._application.database.epoch_s
 
         result = await self._method_for(call)(name, self._step_for(call)(task), **_options_of(call, name))
+        self._note_success(call, name)
         if call.form != "on_compensated":
             self._value = result.value
+
+    def _note_success(self, step, name):
+        """Past the point of no return, a `call` keeps no compensation."""
+        if step.form in ("pivot", "retriable", "try_final", "detached") or (step.form == "call" and self._permanent):
+            self._permanent[name] = step.form
 
     def _method_for(self, step):
         if step.form in ("pivot", "retriable", "on_compensated"):
@@ -483,11 +491,13 @@ class Interpreter:
         job = Job(encode(child.program), self._value, self._job.account)
         if child.form == "detached":
             await self._saga.retriable(name, saga.detached(job))
+            self._note_success(child, name)
             return
 
         options = {"compensation": self._application.undo_child} if child.form in ("call", "try") else {}
         step = self._method_for(child)(name, saga(job), **options)
         result = await self._race(step, name, "sleep" * child.races)
+        self._note_success(child, name)
         self._value = result.value
 
     async def _run_sleep(self, sleep, suffix):
@@ -581,6 +591,20 @@ class Interpreter:
 
     async def _run_reject(self, _reject, _suffix):
         raise Rejected("as scripted", reason="GIVEN_UP")
+
+    async def _run_rollback(self, roll_back, _suffix):
+        """The rows precede the call, so the oracle has them even if the coordinator's answer is lost."""
+        if not self._permanent:
+            raise Rejected("as scripted", reason=RETURNED)
+
+        undone = list(self._permanent)
+        # The method of a "try_final" step declares `compensation=False`, so leaving that step out would be no bug.
+        required = [name for name in undone[1:] if self._permanent[name] != "try_final"]
+        if roll_back.forgets and required and not self._has_row("", "fix"):
+            undone.remove(required[-1])
+        for name in undone:
+            self._note(name, "vouched")
+        await self._saga.roll_back("as scripted", reason=RETURNED, undone=undone)
 
     async def _run_mistake(self, mistake, suffix):
         if self._has_row("", "fix"):

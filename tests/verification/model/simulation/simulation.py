@@ -158,6 +158,9 @@ class Simulation:
         if has_locks:
             await self._start_with_locks(saga_id)
         elif is_function:
+            if self.random.random() < 0.4:
+                self.world.returned.add(saga_id)
+                rolls_back = True
             await self._start_function(saga_id)
             if self.random.random() < 0.4:
                 rolls_back |= await self._cancel(saga_id)
@@ -178,9 +181,9 @@ class Simulation:
                 return SagaState.COMPENSATED if rolls_back else SagaState.COMMITTED, found.saga.state
             await asyncio.sleep(3)
 
-    async def _start_with_locks(self, saga_id):
+    async def _start_with_locks(self, saga_id, definition=None):
         accounts = self.random.sample(ACCOUNTS, self.random.choice((1, 1, 2, 2, 3)))
-        definition = Workload().locking[self.random.choice(PATIENCE)]
+        definition = definition or Workload().locking[self.random.choice(PATIENCE)]
         start = StartRequest(saga_id=saga_id, definition=definition, input=Workload().transfer(accounts))
         self.world.record("start_with_locks", f"{saga_id} {definition.name} {''.join(accounts)}")
         self.world.turns.note_start(saga_id, accounts)
@@ -191,7 +194,10 @@ class Simulation:
         """Start a saga function, and send its signal before or during the wait."""
         self.world.refused.add((saga_id, DECLINED))
         start = StartRequest(saga_id=saga_id, definition=Workload().function, input=b"")
-        await self._request(lambda engine: engine.start(start))
+        if saga_id in self.world.returned and self.random.random() < 0.5:
+            await self._start_with_locks(saga_id, Workload().locking_function)
+        else:
+            await self._request(lambda engine: engine.start(start))
         await asyncio.sleep(self.random.uniform(0, 8))
         with suppress(CommandRefusedError):  # The saga may roll back already.
             await self._request(lambda engine: engine.commands.signal(saga_id, OPERATOR, step=SIGNAL, payload=b""))
@@ -281,8 +287,9 @@ class Simulation:
         world.check_attempts(saga)
         signals = [row.step for row in saga.intents if row.step.startswith(SIGNAL) and row.signal is not None]
         world.require(len(signals) <= 1, f"S3: {saga_id} has stored one signal as {signals}")
-        allowed = [(1, 0)] if saga.state is SagaState.COMMITTED else [(0, 0), (1, 1)]
         for step in STEPS:
+            stays = saga.state is SagaState.COMMITTED or (saga_id, step) in world.vouched
+            allowed = [(1, 0)] if stays else [(0, 0), (1, 1)]
             done, undone = (world.effects[saga_id, step, each] for each in (Direction.ACTION, Direction.COMPENSATION))
             world.require((done, undone) in allowed, f"S3, S4: {saga_id} is {saga.state}; {step}: {done=} {undone=}")
 

@@ -16,7 +16,7 @@ from amends_coordinator.core.model.added_steps import (
 )
 from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.states import IntentState
-from tests.verification.model.simulation.workload import CHARGE, DECLINED, Workload
+from tests.verification.model.simulation.workload import CHARGE, DECLINED, SHIP, Workload
 
 RUN_IS_OVER = (Refusal.DRIVER_REPLACED, Refusal.SAGA_ENDED)
 
@@ -72,7 +72,14 @@ class Run:
                 return RunRejection("REJECTED", step=step.name)
             if step.name == CHARGE:
                 listeners = ()
-        return RunOutput(b"")
+        return self._roll_back() if self._saga_id in world.returned else RunOutput(b"")
+
+    def _roll_back(self):
+        """Vouch for the pivot. A saga's first such run leaves out the later step, so it must fail."""
+        kept = (SHIP,) if (self._saga_id, CHARGE) in self._world.vouched else ()
+        self._world.record("roll_back" if kept else "incomplete_roll_back", self._name)
+        self._world.vouched.update((self._saga_id, step) for step in (CHARGE, *kept))
+        return RunRejection("RETURNED", step=CHARGE, undone=(CHARGE,), kept=kept)
 
     async def _ask(self, step, listed):
         """List the waits, send a call, and wait briefly for an outcome. Return None if a wait has overtaken a pivot."""

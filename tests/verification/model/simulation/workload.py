@@ -21,6 +21,7 @@ LOCK_TIMEOUTS = {"patient": TIMEOUT, "impatient": timedelta(seconds=3), "refusin
 DECLINED = "declined"
 """The first pivot of the function, which is always rejected."""
 CHARGE = "c"
+SHIP = "d"
 SIGNAL = "card"
 CANCEL = "cancel"
 
@@ -51,6 +52,7 @@ class Workload:
         self.commit_steps = self._added(RequestedSteps(StepRole.COMMIT, steps[2:]), descriptors)
 
         self.function = self._store(resolve(_function_definition(sequential)))
+        self.locking_function = self._store(resolve(_function_definition(_locking_definition("patient"))))
         declared = self.catalog.plan(self.function).declared
         pivot, retriable = (self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[2:])
         self.listener = AddedStep(name=f"{CANCEL}-1", role=StepRole.SIGNAL, template=declared)
@@ -83,11 +85,13 @@ def _function_definition(declared):
     launch = {"name": LAUNCH, "kind": "STEP_KIND_READ_ONLY", "action": {"method": declared.steps[0].lookup.method}}
     signals = [{"name": name, "signal": {"message_type": declared.input_type}} for name in (SIGNAL, CANCEL)]
     return SagaDefinition(
-        name="function",
+        name=f"{declared.name}-function",
         function=True,
         input_type=declared.input_type,
         timeout=declared.timeout,
         descriptors=declared.descriptors,
+        locks=declared.locks,
+        lock_timeout=declared.lock_timeout if declared.locks else None,
         steps=[launch, *signals],
     )
 

@@ -33,6 +33,8 @@ class World:
         on_launch: Begins a run of a saga function.
         aborted: The functions that have stored an abort during their first pivot.
         cancelled: The functions whose cancellation was acknowledged before their second pivot began.
+        returned: The functions that end by rolling back past their point of no return.
+        vouched: The (saga id, step) pairs that a run has vouched for, whether or not its request got an answer.
     """
 
     def __init__(self, seed, *, fencing):
@@ -54,6 +56,8 @@ class World:
         self.on_launch = None
         self.aborted = set()
         self.cancelled = set()
+        self.returned = set()
+        self.vouched = set()
         self._barrier = BarrierStore()
         self._attempts = set()
         self._requests = {}
