@@ -12,6 +12,7 @@ import psycopg2
 import psycopg_pool
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url, text
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.sdk.functions.lossy_server import close, reset, serving
 from tests.sdk.functions.lost_requests import error_of, outcome_of, vendor_module
@@ -75,6 +76,29 @@ async def test_connection_that_closes_after_a_commit_is_unknown(execute, databas
     async with PostgresProxy.running(database) as proxy:
         proxy.freeze_at(INSERT.encode(), withheld_bytes=0)
         failing = asyncio.create_task(asyncio.to_thread(error_of, execute, proxy.url))
+        await eventually(lambda: charge_count(database) == 1, what="the commit")
+        proxy.disconnect()
+        error = await failing
+
+    assert outcome_of(error) == "unknown"
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
+async def test_lost_reply_to_the_commit_of_sqlalchemy_is_unknown(driver, database):
+    def commit(url):
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            connection.execute(text(INSERT))
+
+    async def commit_on_loop(url):
+        async with create_async_engine(url.set(query={"ssl": "disable"}), poolclass=NullPool).begin() as connection:
+            await connection.execute(text(INSERT))
+
+    async with PostgresProxy.running(database) as proxy:
+        proxy.freeze_at(b"COMMIT", withheld_bytes=0)
+        url = make_url(libpq_url(proxy.url)).set(drivername=f"postgresql+{driver}")
+        failing = asyncio.create_task(
+            asyncio.to_thread(error_of, commit_on_loop if driver == "asyncpg" else commit, url)
+        )
         await eventually(lambda: charge_count(database) == 1, what="the commit")
         proxy.disconnect()
         error = await failing
@@ -219,6 +243,13 @@ def with_pymysql(address):
         connection.cursor().execute(INSERT)
 
 
+async def with_asyncmy(address):
+    host, port = address.split(":")
+    connection = await vendor_module("asyncmy").connect(host=host, port=int(port), user="ann", autocommit=None)
+    with closing(connection):
+        await connection.cursor().execute(INSERT)
+
+
 def mysql_packet(number, payload):
     return len(payload).to_bytes(3, "little") + bytes([number]) + payload
 
@@ -260,6 +291,7 @@ READERS = {
     with_async_redis: read_redis,
     with_smtplib: read_mail,
     with_pymysql: read_mysql,
+    with_asyncmy: read_mysql,
     with_pymongo: read_mongo,
 }
 each_client = pytest.mark.parametrize("write", list(READERS))
@@ -284,7 +316,7 @@ def test_connection_that_closes_in_the_handshake_is_unknown(write):
     assert outcome_of(error) == "unknown"
 
 
-@pytest.mark.parametrize("write", [with_smtplib, with_pymysql, with_pymongo])
+@pytest.mark.parametrize("write", [with_smtplib, with_pymysql, with_asyncmy, with_pymongo])
 def test_refused_connection_is_a_rejection(write):
     assert outcome_of(error_of(write, CLOSED_ADDRESS)) == "rejected"
 
@@ -303,6 +335,7 @@ def test_refused_connection_of_redis_is_unclear(write):
         (with_redis, b"-NOAUTH Authentication required\r\n"),
         (with_smtplib, b"554 this looks like spam\r\n"),
         (with_pymysql, mysql_packet(1, b"\xff\xbd\x04#40001Deadlock found")),
+        (with_asyncmy, mysql_packet(1, b"\xff\xbd\x04#40001Deadlock found")),
     ],
 )
 def test_refusal_of_the_server_is_a_rejection(write, reply):

@@ -55,6 +55,10 @@ _LIBPQ = _Rule(
     refused="connection (failed|is bad|to server)|failed to resolve|could not translate|the connection is closed",
     covers_subclasses=False,
 )
+# The codes are ER_SERVER_SHUTDOWN, ER_ERROR_DURING_COMMIT, MariaDB's ER_CONNECTION_KILLED, CR_SERVER_LOST,
+# CR_MALFORMED_PACKET and CR_SERVER_LOST_EXTENDED.
+_MYSQL = _Rule(lost=r"\((1053|1180|1927|2013|2027|2055),")
+_MYSQL_PACKET = _Rule(lost="Packet sequence number wrong")
 
 _HTTPX_ERRORS = ("ReadError", "ReadTimeout", "WriteError", "WriteTimeout", "RemoteProtocolError", "DecodingError")
 # A server that shuts down, or that has lost its connection to another one, sends these even after a commit.
@@ -110,9 +114,11 @@ _RULES = {
     "pymongo.errors.ExecutionTimeout": _Rule(refused="operation would exceed"),  # It may stop `update_many` halfway.
     "pymongo.errors.ProtocolError": _LOST,
     "pymongo.errors.WriteConcernError": _LOST,  # The primary has the write, but too few replicas have confirmed it.
-    "pymysql.err.InternalError": _Rule(lost="Packet sequence number wrong"),
-    # The codes are ER_SERVER_SHUTDOWN, ER_ERROR_DURING_COMMIT, MariaDB's ER_CONNECTION_KILLED, and CR_SERVER_LOST.
-    "pymysql.err.OperationalError": _Rule(lost=r"\((1053|1180|1927|2013),"),
+    # aiomysql raises the classes of PyMySQL.
+    **{f"{module}.InternalError": _MYSQL_PACKET for module in ("asyncmy.errors", "pymysql.err")},
+    **{f"{module}.OperationalError": _MYSQL for module in ("asyncmy.errors", "pymysql.err")},
+    # Its C library gives these codes both before and after it has sent a statement: a closed connection, and TLS.
+    "MySQLdb.OperationalError": _Rule(lost=_MYSQL.lost, refused=r"(?!\((2006|2026),)"),
     "redis.exceptions.ConnectionError": _Rule(
         lost="Connection closed by server|Error while reading",
         refused="No connection available",  # redis retries by default, so a refused connection may follow a write.
