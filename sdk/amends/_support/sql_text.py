@@ -8,29 +8,36 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-STATEMENT_START = r"(?:\s|\(|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"
-_CHANGES = r"INSERT\s+INTO|(?<!FOR\s)(?<!KEY\s)UPDATE\s|DELETE\s+FROM|MERGE\s+INTO"
-_VERBS = "INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CREATE|ALTER|DROP|CALL|DO|EXEC|EXECUTE"
-WRITE = re.compile(rf"{STATEMENT_START}(?:(?:{_VERBS})\b|WITH\b.*\b(?:{_CHANGES}))", re.IGNORECASE | re.DOTALL)
-OF_BARRIER = re.compile(r"\s*(?:INSERT INTO|UPDATE|DELETE FROM) \S*amends_barrier")
-_COMMIT = re.compile(rf"{STATEMENT_START}(?:COMMIT|END)\b", re.IGNORECASE)
+STATEMENT_START = r"(?:\s|\(|(?:--|\#)[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"
+
+_QUOTED = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|--[^\n]*|/\*.*?\*/|(\$\w*\$).*?\1""", re.DOTALL)
+"""Literals, quoted names and comments, whose words and semicolons are no SQL."""
+
+_CHANGES = r"(?:INSERT|REPLACE|MERGE|IGNORE)\s+INTO|(?<!FOR\s)(?<!KEY\s)UPDATE\s|DELETE\s+FROM"
+_VERBS = (
+    "INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CREATE|ALTER|DROP|RENAME|GRANT|REVOKE|REFRESH|CALL|DO|EXEC|EXECUTE"
+    r"|LOAD\s+(?:DATA|XML)|COPY\s(?!.*\bTO\b).*\bFROM"
+)
+_WRITE = re.compile(
+    rf"{STATEMENT_START}(?:(?:{_VERBS})\b|(?:WITH|SET\s+STATEMENT)\b.*\b(?:{_CHANGES}))", re.IGNORECASE | re.DOTALL
+)
+_OWN_WRITE = re.compile(r"\s*(?:INSERT INTO\s+\S*amends_(?:barrier|outbox_relay)|(?:UPDATE|DELETE FROM)\s+\S*amends_)")
+"""The statements of a barrier, a purge or a relay. The insert of an event is part of the application's work."""
+
+_ENDINGS = r"COMMIT|ABORT|ROLLBACK(?!\s+(?:\w+\s+)?TO\b)"
+_FIRST_ENDING = re.compile(rf"{STATEMENT_START}(?:{_ENDINGS}|END)\b", re.IGNORECASE)
+_LATER_ENDING = re.compile(rf";\s*(?:{_ENDINGS})\b", re.IGNORECASE)  # After a semicolon, END closes a trigger's body.
 
 
-def statement_starts(text: str) -> list[int]:
-    """A semicolon in a literal counts too, which errs towards an unknown outcome."""
-    if ";" not in text:
-        return [0]
-    return [0, *(semicolon.end() for semicolon in re.finditer(r";(?!\s*$)", text))]
-
-
-def is_commit(text: str) -> bool:
-    """Return whether the text has a COMMIT statement."""
-    return any(_COMMIT.match(text, start) for start in statement_starts(text))
+def ends_transaction(text: str) -> bool:
+    """Return whether the text has a statement such as COMMIT or ROLLBACK."""
+    return bool(_FIRST_ENDING.match(text) or (";" in text and _LATER_ENDING.search(_QUOTED.sub(" ", text))))
 
 
 def is_write(text: str) -> bool:
     """Return whether the text has a statement that may change the application's rows."""
-    return any(WRITE.match(text, start) for start in statement_starts(text)) and not OF_BARRIER.match(text)
+    statements = _QUOTED.sub(" ", text).split(";")
+    return any(_WRITE.match(statement) and not _OWN_WRITE.match(statement) for statement in statements)
 
 
 def django_statement_text(sql: Any, connection: BaseDatabaseWrapper) -> str:

@@ -173,7 +173,7 @@ def atomic(using: str | Callable[..., Any] | None = None, *, unguarded: Collecti
         unguarded: Other aliases that the handler may write to. Those writes can repeat, and remain after a rollback.
 
     Raises:
-        BarrierUseError: The handler is async, a transaction is already open, or it writes to another database.
+        BarrierUseError: The handler is async, a transaction is already open, or it writes through another connection.
         TryLater: The database is unreachable or read-only, or the pool is exhausted.
     """
     if isinstance(unguarded, str):

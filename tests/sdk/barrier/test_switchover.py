@@ -223,7 +223,8 @@ async def test_second_start_saga_reaches_the_new_primary(cluster):
 
 
 @pytest.mark.exhaustive
-async def test_second_database_of_a_step_follows_its_new_primary(cluster, tmp_path):
+async def test_second_database_of_a_step_follows_its_new_primary(cluster, tmp_path, accept_warnings):
+    accept_warnings("write-outside-barrier:do")
     async with (
         database_at(sqlite_file(tmp_path / "barrier.db", make_tables), plain=True) as database,
         database_at(cluster.url, plain=True) as second,

@@ -32,7 +32,17 @@ def selling_then(statement):
 
 @pytest.mark.parametrize(
     "statement",
-    ["CREATE TABLE t (a INT)", "/* first */ TRUNCATE effect", "LOCK TABLES effect WRITE", "/*!50000 DROP TABLE t */"],
+    [
+        "CREATE TABLE t (a INT)",
+        "/* first */ TRUNCATE effect",
+        "LOCK TABLES effect WRITE",
+        "/*!50000 DROP TABLE t */",
+        "--\n-- Empty the table.\n--\nTRUNCATE effect",
+        "SET @@session.autocommit = 1",
+        "SET foreign_key_checks = 0, autocommit = 1",
+        "SET STATEMENT max_statement_time = 5 FOR TRUNCATE effect",
+        "/*!50000 COMMIT */",
+    ],
 )
 async def test_statement_that_would_commit_is_refused(database, statement, caplog):
     async with declared_step(database, selling_then(statement)) as call:
@@ -43,10 +53,46 @@ async def test_statement_that_would_commit_is_refused(database, statement, caplo
     assert database.rows() == {}
 
 
-@pytest.mark.parametrize("statement", ["CREATE TEMPORARY TABLE t (a INT)", "SELECT 'a; DROP TABLE t'"])
+@pytest.mark.parametrize(
+    "statement", ["CREATE TEMPORARY TABLE t (a INT)", "SELECT 'a; DROP TABLE t'", "SET @autocommit = @@autocommit"]
+)
 async def test_statement_that_only_resembles_a_commit_runs(database, statement):
     async with declared_step(database, selling_then(statement)) as call:
         assert (await call()).code is OK
+
+
+@pytest.mark.parametrize("ending", ["rejection", "try later", "bug", "deadlock"])
+@pytest.mark.parametrize("kind", ["compensatable", "retriable"])
+async def test_no_answer_denies_work_that_a_procedure_has_committed(database, kind, ending, caplog):
+    run(database, "CREATE PROCEDURE IF NOT EXISTS tidy() DROP TABLE IF EXISTS staging")
+
+    def body(session):
+        selling_then("CALL tidy()")(session)
+        if ending == "deadlock":
+            session.execute(text("SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213"))
+        raise {"rejection": Rejected, "try later": TryLater, "bug": RuntimeError}[ending]("no")
+
+    step = Step(saga_id="s-1", kind=kind)
+    async with declared_step(database, body) as call:
+        assert (await call(step=step)).code is UNKNOWN
+        for direction in ("action", "lookup", "compensation"):
+            assert (await call(direction, step=step)).code is grpc.StatusCode.ABORTED
+
+    assert "failed after its transaction had committed" in caplog.text
+    assert database.effects() == ["ticket"]
+
+
+@pytest.mark.sqlalchemy
+async def test_rejection_after_the_steps_own_rollback_is_recorded(database):
+    def body(session):
+        sell_ticket(session)
+        session.rollback()
+        raise Rejected("no")
+
+    async with declared_step(database, body) as call:
+        assert (await call()).sealed
+
+    assert database.effects() == []
 
 
 async def test_write_to_a_myisam_table_is_refused_before_it_runs(database, caplog):
@@ -157,8 +203,9 @@ async def test_lock_timeouts_end_with_their_call(database, is_rejected):
     assert timeouts_s[0] < 10 < timeouts_s[1]
 
 
-async def test_barrier_takes_no_snapshot_before_the_work(postgres_database):
+async def test_barrier_takes_no_snapshot_before_the_work(postgres_database, accept_warnings):
     """A step that locks a row and then reads others must see what the lock's last holder has committed."""
+    accept_warnings("write-outside-barrier:sell")
     with outside_engine(postgres_database) as engine:
         make_tables(engine)
     counts = []
@@ -178,8 +225,9 @@ async def test_barrier_takes_no_snapshot_before_the_work(postgres_database):
     [{}, {"amends-undo-keys": "parent/child/compensation"}, {"amends-action-hashes": "other.Service/Method=00"}],
     ids=["plain", "child", "other-hash"],
 )
-async def test_barrier_takes_no_snapshot_before_a_compensation(database, headers):
+async def test_barrier_takes_no_snapshot_before_a_compensation(database, headers, accept_warnings):
     """The barrier reads the action's row first, and the headers make it read more."""
+    accept_warnings("write-outside-barrier:declared")
     counts = []
 
     def body(session):

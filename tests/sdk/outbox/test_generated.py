@@ -222,7 +222,8 @@ async def test_programs_in_an_outer_transaction(database, databases, mode, seeds
 
 
 @pytest.mark.parametrize("seeds", FEWER_SEEDS)
-async def test_programs_in_a_barrier(database, databases, seeds):
+async def test_programs_in_a_barrier(database, databases, seeds, accept_warnings):
+    accept_warnings("write-outside-barrier:do")
     barred.make_tables(database.sync_engine)
     runs = []
 

@@ -373,7 +373,8 @@ def verdict_of(matched: RuleMatch, call: BarrierCall) -> Verdict | None:  # noqa
             return _effect_verdict(matched.row, call)
         case Rule.WAIT:
             return wire.aborted(
-                f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}); retry later"
+                f"a copy of this call is running (key {call.step.key} of ledger {call.step.ledger!r}), or has failed "
+                "after its handler committed a part of its work; retry later"
             )
 
 

@@ -45,6 +45,7 @@ _SQLSTATES = {
     1205: "55P03",  # lock wait timeout
     1206: "53200",  # too many locks
     1213: "40P01",  # deadlock
+    1305: "3B001",  # no such savepoint
     1568: "25001",  # the transaction has begun
     3572: "55P03",  # NOWAIT
     **dict.fromkeys((1290, 1792, 1836), "25006"),  # a read-only server or transaction
@@ -56,18 +57,21 @@ _FREE_TEXTS = ("message", "reason", "error")
 """The parameters that may have any character."""
 
 _LITERAL_OR_COMMENT = re.compile(
-    r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|/\*M?!\d*|/\*.*?\*/|\*/|(?:--\s|\#)[^\n]*""", re.DOTALL
+    r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|/\*M?!\d*|/\*.*?\*/|\*/|(?:--(?!\S)|\#)[^\n]*""", re.DOTALL
 )
 """The server runs the text inside `/*! ... */`, so only those delimiters match."""
 
+_START = r"(?:^|;)\s*(?:SET\s+STATEMENT\b[^;]*?\bFOR\s+)?"
 _IMPLICIT_COMMIT = re.compile(
-    r"(?:^|;)\s*(?:(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY\b|\s+PREPARE\b)|ALTER|RENAME|TRUNCATE|LOCK|GRANT"
-    r"|REVOKE|OPTIMIZE|REPAIR|FLUSH|RESET|CHECK|ANALYZE\s+(?:\w+\s+)?TABLES?|START|BEGIN(?!\s+NOT\b)"
-    r"|SET\s+(?:SESSION\s+|@@(?:SESSION\.)?)?autocommit)\b",
+    rf"{_START}(?P<words>(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY\b|\s+PREPARE\b)|ALTER|RENAME|TRUNCATE|LOCK"
+    r"|GRANT|REVOKE|OPTIMIZE|REPAIR|FLUSH|RESET|CHECK|ANALYZE\s+(?:\w+\s+)?TABLES?|START|BEGIN(?!\s+NOT\b)|COMMIT"
+    r"|SET\b[^;]*?(?<![^@]@)\bautocommit(?=`?\s*:?=))\b",
     re.IGNORECASE,
 )
+"""This refuses the usual statements before they do harm. The savepoint of `guard_work` reveals any other commit."""
+
 _WRITTEN_TABLE = re.compile(
-    r"(?:^|;)\s*(?:INSERT|REPLACE|UPDATE|DELETE)(?:\s+(?:LOW_PRIORITY|HIGH_PRIORITY|DELAYED|QUICK|IGNORE|INTO|FROM)\b)*"
+    rf"{_START}(?:INSERT|REPLACE|UPDATE|DELETE)(?:\s+(?:LOW_PRIORITY|HIGH_PRIORITY|DELAYED|QUICK|IGNORE|INTO|FROM)\b)*"
     r"\s*(`[^`]+`|[\w$]+)",
     re.IGNORECASE,
 )
@@ -257,8 +261,8 @@ def _check_statement(tables: frozenset[str], error: type[Exception], sql: str) -
     text = _LITERAL_OR_COMMENT.sub(" ", sql)
     if commit := _IMPLICIT_COMMIT.search(text):
         raise error(
-            f"MySQL would commit the step's transaction at {commit.group().strip('; ')}: run that statement in a "
-            "migration, or in a step with barrier.effect or amends.django.effect"
+            f"MySQL would commit the step's transaction at {commit['words']}: run that statement in a migration, or in "
+            "a step with barrier.effect or amends.django.effect"
         )
     for quoted in _WRITTEN_TABLE.findall(text):
         if quoted.strip("`") in tables:
