@@ -51,6 +51,16 @@ ROWS = (
         "A dead letter opens",
     ),
     (
+        "The same in a saga function",
+        f"{size(server.MESSAGE_LIMIT_BYTES)}, or four times that setting",
+        "See [oversized data](#oversized-data-in-a-saga-function)",
+    ),
+    (
+        "The result of a saga function",
+        f"{size(payload_bytes)}, or the same setting",
+        "See [oversized data](#oversized-data-in-a-saga-function)",
+    ),
+    (
         "A response of a participant",
         f"{size(payload_bytes)}, or the same setting",
         "[A query fails, and any other call's outcome is unknown](participant-protocol.md)",
@@ -132,7 +142,11 @@ ROWS = (
         "The message is cut and entries are dropped",
     ),
     ("**API**", "", ""),
-    ("A request", f"{size(server.MESSAGE_LIMIT_BYTES)}, or four times the payload limit", "`RESOURCE_EXHAUSTED`"),
+    (
+        "A request",
+        f"{size(server.MESSAGE_LIMIT_BYTES)}, or four times the payload limit",
+        "gRPC answers `RESOURCE_EXHAUSTED`. The SDK and the CLI report `REQUEST_TOO_LARGE`",
+    ),
     (
         "A response",
         f"{size(response_size.DEFAULT_LIMIT_BYTES)}, or what the client states",

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from amends._client.arguments import shorten
+from amends._client.rpc.transport import TOO_LARGE
 from amends._definition.calls.unused_calls import unused_in_run
 from amends._shared.metadata import fit_metadata
-from amends._shared.saga_functions import FUNCTION_RAISED
+from amends._shared.saga_functions import BINDING_FAILED, FUNCTION_RAISED
 from amends.errors import (
     AmendsError,
     CoordinatorError,
@@ -104,6 +105,8 @@ def refused(error: Exception) -> RunFailedError:
     """Describe why the SDK or the coordinator has refused what the function asked for."""
     if isinstance(error, RunFailedError):
         return error
+    if isinstance(error, CoordinatorError) and error.reason == TOO_LARGE:
+        return RunFailedError(BINDING_FAILED, error.message, error)
     if isinstance(error, _WITHOUT_PAYLOADS):
         return RunFailedError(FUNCTION_RAISED, f"{type(error).__name__}: {error}", error)
     return raised(error)
