@@ -200,8 +200,8 @@ async def test_tried_step_is_compensated_in_a_long_outage_so_that_its_function_c
 
 @pytest.mark.slow
 @on_virtual_time
-async def test_step_that_fails_after_every_second_page_is_neither_slowed_down_nor_given_up():
-    """A backoff that grew after a new checkpoint would let this saga time out."""
+async def test_step_that_fails_after_every_second_page_finishes_in_time():
+    """A backoff that did not count the time in which the step works would let this saga time out."""
     service = Service("half_done.Quota", barrier=False)
 
     @service.step(heartbeat=HEARTBEAT, compensation=False)
@@ -290,10 +290,12 @@ async def test_step_that_repeats_its_checkpoint_spends_its_budget_and_gets_no_no
 
 @pytest.mark.provokes("restless-checkpoint")
 @on_virtual_time
-async def test_checkpoint_that_holds_a_time_gets_a_notice():
-    async with started(*import_with_a_bad_row(monotonic)) as (rehearsal, _):
-        await asyncio.sleep(40)
+async def test_checkpoint_that_holds_a_time_backs_off_and_gets_a_notice():
+    async with started(*import_with_a_bad_row(monotonic)) as (rehearsal, handle):
+        await asyncio.sleep(120)
+        action = await action_of(handle, "load")
 
+    assert action.attempt_count < 6 + 120 / 2.5  # From the seventh attempt on, they start at least 2.5 s apart.
     (notice,) = rehearsal.notices
     assert notice.code == "restless-checkpoint"
     assert "step load still fails in attempt 20" in notice

@@ -8,9 +8,6 @@ from amends_coordinator.core.model.states import Direction, IntentState, Outcome
 from tests.verification.model.explore.canonical import NEW_CHECKPOINT, OPEN_STATES, is_sent
 from tests.verification.model.explore.long_steps.handlers import FOUND_RETURNED, FOUND_WHOLE
 from tests.verification.model.explore.rules import ignores_keys
-from tests.verification.model.explore.shapes import TICK_US
-
-BACKOFF_US = TICK_US
 
 
 def violations(move):
@@ -19,6 +16,7 @@ def violations(move):
     for call in long_calls(move.before):
         yield from _reports(move, call)
         yield from _budget(move, call)
+        yield from _backoff(move, call)
     yield from _lookups(move)
 
 
@@ -96,10 +94,32 @@ def _budget(move, call):
         yield f"S12: an attempt of {call.step} that has advanced, stopped or lost its node spends its budget"
     if is_free and _may_resume(move, call) and not (after.waiting or is_refused):
         yield f"S12: {call.step} is given up after an attempt that has advanced, stopped or lost its node"
-    if cost_us > attempt.end_time - attempt.start_time + BACKOFF_US:
+    if cost_us > attempt.end_time - attempt.start_time + _backoff_us(move, call, call.attempt):
         yield f"S12: the time after the end of an attempt of {call.step} spends its budget"
     if not (is_free or cost_us or move.cause.at.interrupted) and after.waiting:
         yield f"L1: {call.step} can fail for ever without advancing"
+
+
+def _backoff(move, call):
+    """The backoff grows after an error or a hang, even with a new checkpoint. It does not grow after a stop."""
+    after = move.saga.intent(*call.key)
+    answer = answer_to(move, call)
+    if answer is None or answer.progress is None or not after.waiting or after.attempt != call.attempt:
+        return
+
+    delay_us = after.next_attempt_time - move.cause.at.now
+    since_start_us = after.next_attempt_time - call.attempt_start_time
+    if answer.reason == STOPPED or answer.ending is Ending.SHUT_DOWN:
+        if delay_us > _backoff_us(move, call, attempt=1):
+            yield f"S12: a stop of {call.step} lengthens its backoff"
+    elif not answer.retry_delay_us and since_start_us < _backoff_us(move, call, call.attempt):
+        yield f"S12: {call.step} keeps failing, and does not back off"
+
+
+def _backoff_us(move, call, attempt):
+    """The exploration's jitter always halves the delay."""
+    retry = move.before.plan.by_name[call.step].call(call.direction).retry
+    return min(retry.initial_delay_us << (attempt - 1), retry.maximum_delay_us) // 2
 
 
 def _may_resume(move, call):

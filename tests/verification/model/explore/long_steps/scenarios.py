@@ -24,6 +24,7 @@ class LongScenario(Scenario):
         half_done: After a checkpoint, a handler may refuse or ask to try later, and a lookup may accept a part of the
             work. A handler may also fail in a shutdown, or finish and lose its reply.
         whole: The lookup is declared to find only finished work, and does so.
+        backoff_grows: The backoff of a long action doubles after its first attempt.
     """
 
     heartbeats: str = ""
@@ -31,6 +32,7 @@ class LongScenario(Scenario):
     embedded: bool = False
     half_done: bool = False
     whole: bool = False
+    backoff_grows: bool = False
 
 
 def long_plan_of(scenario):
@@ -42,6 +44,9 @@ def long_plan_of(scenario):
         changes = {}
         if step.name in long_calls:
             changes["action"] = replace(step.action, heartbeat_us=HEARTBEAT_US)
+            if scenario.backoff_grows:
+                retry = replace(step.action.retry, initial_delay_us=4 * TICK_US, maximum_delay_us=8 * TICK_US)
+                changes["action"] = replace(changes["action"], retry=retry)
         if scenario.whole:
             changes["lookup"] = replace(step.lookup, finds_only_whole=True)
         if f"undo-{step.name}" in long_calls:
@@ -55,9 +60,11 @@ CALM = replace(FAULTY, crashes=False, timeouts=False, aborts=False)
 ABORTED = replace(CALM, aborts=True)
 OPERATED = replace(CALM, operator=True, terminate=True)
 HALF_DONE = replace(CALM, lookup=True, half_done=True)
+BACKING_OFF = replace(CALM, backoff_grows=True)
 
 LONG_SAMPLE = (
     HALF_DONE,
+    replace(BACKING_OFF, crashes=True),
     replace(ABORTED, slower=True, embedded=True),
     replace(CALM, rounds=2, crashes=True, clock_faults=True),
     replace(OPERATED, shape="C-O", heartbeats="b"),
@@ -94,6 +101,7 @@ LONG_SCENARIOS = (
     *(replace(FAULTY, shape=shape, lookup=True, half_done=True) for shape in "CP"),
     *(replace(OPERATED, shape=shape, lookup=True, half_done=True) for shape in "CPR"),
     replace(HALF_DONE, rounds=2),
+    replace(HALF_DONE, backoff_grows=True),
     replace(HALF_DONE, needs_response=True, rounds=2),
     *(replace(HALF_DONE, shape=shape, rounds=2, whole=True) for shape in "CP"),
     replace(HALF_DONE, shape="P", rounds=2, refusals=2, crashes=True),
