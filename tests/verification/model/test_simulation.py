@@ -11,6 +11,7 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from amends_coordinator.calls import total_limits
 from amends_coordinator.calls.shared_capacity import SharedCapacity
 from amends_coordinator.core import guards
 from amends_coordinator.engine.execution import admission
@@ -34,6 +35,7 @@ def test_invariants_hold_under_every_fault(capsys):
     kinds = set(re.findall(r"(\w+)=", events))
     assert {*FAULTS, "fence", "lost_reply", "abort", "no_slot", "turn_away"} <= kinds
     assert {"grant", "lost_grant", "lock_timeout"} <= kinds
+    assert {"slow_handler", "wait_for_key"} <= kinds
     assert {"suspension", "stale_run", "run_crash", "run_error", "deferred_abort", "cancellation"} <= kinds
 
 
@@ -109,6 +111,25 @@ def test_node_that_ignores_the_slots_of_its_peers_exceeds_a_total_limit(monkeypa
     monkeypatch.setattr(SharedCapacity, "_unreserved", lambda *_: 100)
     reports = (simulate_total_limit(seed) for seed in range(30))
     assert any("exceed the total" in found for report in reports for found in report.violations)
+
+
+def _with_a_slot_for_each_retry(ask, heartbeat_s, excuse, _, until=total_limits._until_handler_ends, **options):
+    return until(ask, heartbeat_s, excuse, lambda: None, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong"),
+    [
+        (total_limits, "_until_handler_ends", _with_a_slot_for_each_retry),
+        (total_limits.TotalLimits, "share", lambda _, slot, *__: slot),
+    ],
+    ids=["after_the_retry", "during_the_retry"],
+)
+def test_slot_of_a_retry_that_only_waits_for_a_slow_handler_is_noticed(monkeypatch, owner, name, wrong):
+    monkeypatch.setattr(owner, name, wrong)
+    reports = (simulate_total_limit(seed) for seed in range(30))
+    assert any("handler does not run" in found for report in reports for found in report.violations)
 
 
 def _newest_waiter_first(store, lock_queues=MemoryStore.lock_queues):
