@@ -3,6 +3,8 @@
 import asyncio
 import importlib
 import os
+import re
+import signal
 import sys
 import threading
 from dataclasses import dataclass
@@ -101,39 +103,44 @@ async def test_one_restore_is_cancelled_and_another_finishes(guide, sagas, way):
 
 @pytest.fixture
 def pid_file(tmp_path, monkeypatch):
-    """Put a `pg_restore` on the path, which writes its process id to this file and then sleeps."""
+    """Put a `pg_restore` on the path, which is a pipeline. One part writes its process id to this file and sleeps."""
     pid_file = tmp_path / "pid"
     program = tmp_path / "pg_restore"
-    program.write_text(f"#!/bin/sh\necho $$ > {pid_file}\nexec sleep 60\n")
+    program.write_text(f"#!/bin/sh\nsh -c 'echo $$ > {pid_file}; exec sleep 60' | cat\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     return pid_file
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the test reads /proc")
 async def test_cancel_kills_the_subprocess_before_the_rollback_ends(guide, sagas, pid_file):
     saga = Saga("load", input=Dump)
     saga.step("load", guide.dumps.load_dump(saga.input.name, "backup.dump"))
 
     handle = await sagas.start(saga, Dump("db"))
     await eventually(lambda: pid_file.exists() and pid_file.read_text(), what="the subprocess runs")
+    pid = int(pid_file.read_text())
+    assert is_running(pid)
+
     await handle.abort("the customer cancelled")
     result = await handle.wait()
 
     assert not result.unproven
-    with pytest.raises(ProcessLookupError):
-        os.kill(int(pid_file.read_text()), 0)
+    assert not is_running(pid)
 
 
 def is_running(pid):
-    """A zombie has ended. It stays if the first process of a container reaps no orphans."""
+    """A zombie has ended, and a process with a pending SIGKILL runs no more code."""
     try:
-        return "State:\tZ" not in Path(f"/proc/{pid}/status").read_text()
+        status = Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return False
+    pending = int(re.search(r"ShdPnd:\t(\w+)", status)[1], 16)
+    return "State:\tZ" not in status and not pending & 1 << signal.SIGKILL - 1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can end a process with its parent")
-async def test_subprocess_ends_when_its_worker_is_killed(guide, pid_file, tmp_path):
+async def test_pipeline_ends_when_its_worker_is_killed(guide, pid_file, tmp_path):
     folder = Path(guide.dumps.__file__).parent
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
 
