@@ -198,7 +198,7 @@ class _Client:
                 report.set_exception(self._outage())
             self._closed.set_result(None)
 
-    def _stop(self, problem: Exception) -> None:
+    def _stop(self, problem: Exception | str) -> None:
         self._last_error = str(problem)
         self.stopping = True
 
@@ -211,6 +211,10 @@ class _Client:
             report.set_result(None)
         elif error.name() in TIMED_OUT:
             self._timed_out.append((topic, report))
+        elif error.name() == "INVALID_PRODUCER_EPOCH":
+            # Each failed message raises the epoch, which wraps to 0 after 15 bits. Only a new producer recovers.
+            self._stop(error.str())
+            report.set_exception(self._outage())
         elif error.name() in CLIENT_STOPPED:
             report.set_exception(self._outage())
         else:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from confluent_kafka import KafkaError, Producer
 from confluent_kafka.admin import AclBinding, AclOperation, AclPermissionType, ResourcePatternType, ResourceType
 
 from amends.outbox import (
@@ -278,6 +279,46 @@ async def test_publisher_replaces_a_producer_whose_poll_has_raised(kafka):
         await retry_until(publisher, event(topic, b"after"))
 
     assert kafka.messages(topic)[-1].value() == b"after"
+
+
+async def test_publisher_replaces_a_producer_whose_epoch_is_refused(monkeypatch):
+    """The broker is librdkafka's own mock. The first producer's reports say that its epoch is old."""
+    producers = []
+
+    class Wrapped(Producer):
+        def produce(self, *arguments, on_delivery, **options):
+            def refuse(_error, message):
+                on_delivery(KafkaError(KafkaError.INVALID_PRODUCER_EPOCH), message)
+
+            if self not in producers:
+                producers.append(self)
+            super().produce(*arguments, on_delivery=refuse if self is producers[0] else on_delivery, **options)
+
+    monkeypatch.setattr("amends.outbox.kafka.Producer", Wrapped)
+    async with KafkaPublisher(CLOSED_ADDRESS, config={"test.mock.num.brokers": 1}) as publisher:
+        outage = await outcome(publisher, event("any"))
+        await retry_until(publisher, event("any"))
+
+    assert type(outage) is PublisherUnavailableError
+    assert "old epoch" in str(outage)
+    assert len(producers) == 2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+async def test_refused_events_never_block_another_topic(kafka):
+    """O4: each refusal raises the producer's epoch, which wraps after 32,767."""
+    small = kafka.create_topic(partitions=1, config={"max.message.bytes": "500"})
+    healthy = kafka.create_topic(partitions=1)
+
+    async with KafkaPublisher(kafka.address, config={"linger.ms": 0, "message.timeout.ms": 30_000}) as publisher:
+        for _ in range(68):
+            await retry_until(publisher, event(healthy))
+            for _ in range(500):
+                await retry_until(publisher, event(small, bytes(1_000)), "too large")
+        await retry_until(publisher, event(healthy, b"last"))
+
+    assert kafka.messages(healthy)[-1].value() == b"last"
 
 
 @pytest.mark.parametrize(
