@@ -1,9 +1,14 @@
-"""`make bench-kafka`: measures the relay's events per second on Kafka, beside the client and the relay alone."""
+"""`make bench-kafka`: measures the relay's events per second on Kafka, beside the client and the relay alone.
+
+`--failing-keys` measures the relay beside failing keys instead. With `TEST_MYSQL=mariadbd` or `mysqld`, it uses that
+server in place of SQLite and PostgreSQL.
+"""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import sys
 import tempfile
 import time
@@ -17,9 +22,11 @@ from sqlalchemy.orm import sessionmaker
 
 from amends import outbox
 from amends.outbox.kafka import DEFAULTS, KafkaPublisher
+from benchmarks.failing_keys import measure_failing_keys
 from benchmarks.measuring import Figures, publish
 from benchmarks.scratch import scratch
 from benchmarks.testbed import Testbed, has_postgres
+from tests.support import mysql
 from tests.support.kafka.broker import NOT_TESTED, KafkaBroker, is_installed
 
 PAYLOAD = bytes(200)
@@ -76,6 +83,26 @@ async def relay_rate(url: str, publisher: outbox.Publisher, topic: str, count: i
     return count / elapsed_s
 
 
+def databases(stack: AsyncExitStack, folder: Path) -> dict[str, str]:
+    """Return the URLs of SQLite and, if it is installed, PostgreSQL."""
+    urls = {"sqlite": f"sqlite:///{folder}/outbox.db"}
+    if has_postgres():
+        url = Testbed(stack, folder).database(migrated=False)
+        urls["postgresql"] = url.replace("postgresql:", "postgresql+psycopg:")
+    return urls
+
+
+async def measure_beside_failing_keys() -> Figures:
+    async with AsyncExitStack() as stack:
+        if mysql.SERVER:
+            server = mysql.MysqlServer("--innodb-buffer-pool-size=256M")
+            stack.callback(server.stop)
+            return await measure_failing_keys({mysql.NAME: server.url(server.create_database())})
+
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=scratch())))
+        return await measure_failing_keys(databases(stack, folder))
+
+
 async def measure(count: int, keys_at_once: int) -> Figures:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=scratch())))
@@ -83,11 +110,7 @@ async def measure(count: int, keys_at_once: int) -> Figures:
         topic = kafka.create_topic()
         publisher = await stack.enter_async_context(KafkaPublisher(kafka.address))
 
-        urls = {"sqlite": f"sqlite:///{folder}/outbox.db"}
-        if has_postgres():
-            url = Testbed(stack, folder).database(migrated=False)
-            urls["postgresql"] = url.replace("postgresql:", "postgresql+psycopg:")
-
+        urls = databases(stack, folder)
         await relay_rate(urls["sqlite"], publisher, topic, count // 10, keys_at_once)  # warms up and connects
         figures: Figures = {"client_events_per_s": client_rate(kafka.address, topic, count)}
         for database, url in urls.items():
@@ -101,8 +124,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=int, default=10_000, help="in each measurement")
     parser.add_argument("--keys-at-once", type=int, default=outbox.RelayOptions().keys_at_once, help="of the relay")
+    parser.add_argument("--failing-keys", action="store_true", help="at 16,000 and 160,000 rows, without Kafka")
     options = parser.parse_args()
 
+    if options.failing_keys:
+        logging.getLogger("amends.outbox").setLevel(logging.ERROR)
+        publish("bench-failing-keys", asyncio.run(measure_beside_failing_keys()))
+        return
     if not is_installed():
         sys.exit(NOT_TESTED)
     publish("bench-kafka", asyncio.run(measure(options.events, options.keys_at_once)))

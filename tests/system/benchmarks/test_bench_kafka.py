@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks.bench_kafka import measure
+from benchmarks.failing_keys import measure_failing_keys
 from tests.support.kafka.broker import NOT_TESTED, is_installed
 
 
@@ -14,3 +15,11 @@ async def test_client_and_relay_each_get_a_rate():
     assert figures["client_events_per_s"] > 0
     assert figures["relay_alone_events_per_s_sqlite"] > 0
     assert figures["relay_kafka_events_per_s_sqlite"] > 0
+
+
+@pytest.mark.slow
+async def test_relay_gets_a_rate_beside_failing_keys(tmp_path):
+    figures = await measure_failing_keys({"sqlite": f"sqlite:///{tmp_path}/outbox.db"}, sizes=(200,))
+
+    assert figures["sqlite_200_rows_few_failing_events_per_s"] > 0
+    assert figures["sqlite_200_rows_most_failing_events_per_s"] > 0
