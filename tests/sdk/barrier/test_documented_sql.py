@@ -105,13 +105,26 @@ def test_lock_wait_times_out(database: Database) -> None:
     first = database.begin()
     second = database.begin()
     assert first.claim("k")
-    second.run("bound_waits", "20ms")
+    second.run("bound_waits", "20ms", "1min")
     with pytest.raises(psycopg.errors.LockNotAvailable):
         second.claim("k")
     second.connection.rollback()
     first.connection.close()  # Simulates a crash.
     assert second.claim("k")
     second.connection.close()
+
+
+def test_frozen_call_loses_its_claim(database: Database) -> None:
+    frozen = database.begin()
+    retry = database.begin()
+    assert frozen.claim("k")
+    frozen.run("bound_waits", "20ms", "20ms")
+
+    retry.run("bound_waits", "20s", "1min")
+    assert retry.claim("k")
+
+    for call in (frozen, retry):
+        call.connection.close()
 
 
 def test_tombstone_blocks_late_action(database: Database) -> None:

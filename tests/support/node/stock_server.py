@@ -71,5 +71,5 @@ class StockServer(ExitStack):
         """Kill the process if it runs, and start another."""
         self._process.close()
         starting = spawn(["node", "server.mjs"], cwd=self._folder, env=self._environment, stdout=subprocess.PIPE)
-        process = self._process.enter_context(starting)
-        assert process.stdout.readline().startswith(b"listening on ")
+        self.process = self._process.enter_context(starting)
+        assert self.process.stdout.readline().startswith(b"listening on ")

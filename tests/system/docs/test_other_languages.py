@@ -2,13 +2,19 @@
 
 import json
 import re
+import signal
+import uuid
 
+import grpc
 import psycopg
 import pytest
 
+from stockroom.v1.stock_pb2 import ReserveRequest
+from stockroom.v1.stock_pb2_grpc import StockServiceStub
 from tests.support.docs.pages import blocks, commands, matches, named_files
-from tests.support.node.stock_server import GUIDE, PACKAGES, install
+from tests.support.node.stock_server import GUIDE, PACKAGES, StockServer, install
 from tests.support.processes import CHECKOUT
+from tests.support.waiting import eventually_blocking
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -30,6 +36,41 @@ def test_node_service_passes_its_matrix(terminal, postgres_database):
 
     assert matches(shown, output), output
     assert int(re.search(r"(\d+) passed", output)[1]) > 100
+
+
+def test_frozen_node_service_loses_its_row_lock(postgres_database):
+    """A host that loses its power or its network looks the same to PostgreSQL."""
+    if reason := install():
+        pytest.skip(f"the Node service was not tested: {reason}")
+
+    with (
+        psycopg.connect(postgres_database, autocommit=True) as rival,
+        StockServer(postgres_database, {}) as server,
+        grpc.insecure_channel(server.address) as channel,
+    ):
+
+        def sessions_that(condition):
+            rival.execute("SELECT pg_stat_clear_snapshot()")
+            others = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+            return rival.execute(f"{others} AND {condition}").fetchall()
+
+        rival.execute(named_files(GUIDE)["schema.sql"] + "INSERT INTO item VALUES ('tea', 10)")
+        server.restart()
+        with rival.transaction():
+            rival.execute("SELECT * FROM item FOR UPDATE")
+            key = [("amends-key-uuid", str(uuid.uuid4()))]
+            call = StockServiceStub(channel).Reserve.future(ReserveRequest(sku="tea", quantity=1), 9, key)
+            eventually_blocking(lambda: sessions_that("wait_event_type = 'Lock'"), what="the call waits for the row")
+            server.process.send_signal(signal.SIGSTOP)
+
+        try:
+            eventually_blocking(lambda: sessions_that("state = 'idle in transaction'"), what="the call has the row")
+            unlocked = "SELECT available FROM item FOR UPDATE SKIP LOCKED"
+            eventually_blocking(lambda: rival.execute(unlocked).fetchall() == [(10,)], what="the row is free")
+            assert not call.done()
+        finally:
+            server.process.send_signal(signal.SIGCONT)
+        assert call.code() is not grpc.StatusCode.OK
 
 
 def test_guide_installs_the_locked_packages():
