@@ -2,6 +2,7 @@
 
 import shutil
 import socket
+import struct
 import subprocess
 import time
 import uuid
@@ -111,14 +112,30 @@ class KafkaBroker(ExitStack):
         eventually_blocking(lambda: len(self._partitions(name)) == partitions, what="the topic has leaders")
         return name
 
-    def send(self, topic, *values, headers=None):
+    def send(self, topic, *values, headers=None, key=None, compression="none"):
         """Append messages to the topic's first partition."""
         errors = []
-        producer = Producer(self._client_config | {"message.max.bytes": 2_000_000})
+        producer = Producer(self._client_config | {"message.max.bytes": 10_000_000, "compression.type": compression})
         for value in values:
-            producer.produce(topic, value, partition=0, headers=headers, on_delivery=lambda e, _: errors.append(e))
+            producer.produce(topic, value, key, partition=0, headers=headers, on_delivery=lambda e, _: errors.append(e))
         producer.flush(BOUND_S)
         assert errors == [None] * len(values)
+
+    def send_with_header_name(self, topic, value, name):
+        """Append a short message whose header's name is any bytes. confluent-kafka takes only text, unlike others."""
+        now_ms = int(time.time() * 1000)
+        record = _sized(b"\0\0\0\x01" + _sized(value) + b"\x02" + _sized(name) + _sized(b"v"))
+        checked = struct.pack(">hiqqqhii", 0, 0, now_ms, now_ms, -1, -1, -1, 1) + record
+        batch = struct.pack(">qiibI", 0, len(checked) + 9, -1, 2, _crc32c(checked)) + checked
+
+        # This is a Produce request of version 3.
+        request = struct.pack(">hhihhhiih", 0, 3, 1, -1, -1, -1, 30_000, 1, len(topic)) + topic.encode()
+        request += struct.pack(">iii", 1, 0, len(batch)) + batch
+        host, port = self.address.split(":")
+        with socket.create_connection((host, int(port)), BOUND_S) as broker:
+            broker.sendall(struct.pack(">i", len(request)) + request)
+            (error_code,) = struct.unpack_from(">h", broker.recv(4096), 22 + len(topic))
+        assert error_code == 0
 
     def messages(self, topic):
         """Return all messages of a topic, in order within each partition."""
@@ -164,6 +181,21 @@ class KafkaBroker(ExitStack):
         )
         (self._folder / "server.pem").write_bytes(pem + issued.cert_chain_pems[0].bytes())
         return authority.cert_pem.bytes().decode()
+
+
+def _sized(data):
+    """Put the length in front of up to 63 bytes, as a zigzag varint."""
+    assert len(data) < 64
+    return bytes([len(data) * 2]) + data
+
+
+def _crc32c(data):
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ 0x82F63B78 * (crc & 1)
+    return crc ^ 0xFFFFFFFF
 
 
 def _java(*arguments):

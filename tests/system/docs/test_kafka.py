@@ -77,6 +77,29 @@ def wait_for_offset(kafka, offset):
     eventually_blocking(lambda: kafka.committed_offset("shop", "orders") == offset, what="the commit", bound_s=90)
 
 
+def check_unusual_messages(kafka, client, consumer):
+    """Send messages that are too large for a dead letter, have unreadable headers or contradict a reply."""
+    earlier_count = len(kafka.messages("orders.dead"))
+    first_offset = len(kafka.messages("orders"))
+    large = "x" * 5_000_000
+    reply = {"saga_id": "order-silent-deaf", "command_id": "1", "ok": True}
+
+    kafka.send("orders", json.dumps({"lines": large}), order_message(large), compression="gzip")
+    kafka.send("orders", b"{}", key=large, compression="gzip")
+    kafka.send("orders", b"{}", headers=[("baggage", large)], compression="gzip")
+    kafka.send_with_header_name("orders", b"[1]", b"gr\xf6sse")
+    kafka.send("shipping.replies", *(json.dumps(reply | {name: large}) for name in reply), compression="gzip")
+    first_command = next(each for each in kafka.messages("shipping.commands") if each.key() == b"plain")
+    kafka.send("shipping.replies", json.dumps(json.loads(first_command.value()) | {"ok": False}))
+    kafka.send_with_header_name("orders", order_message("odd-header"), b"gr\xf6sse")
+
+    consumer.wait_until(lambda: saga_of(client, "odd-header").saga_id, "the valid order")
+    consumer.wait_until(lambda: len(kafka.messages("orders.dead")) == earlier_count + 9, "the dead letters")
+    letters = [(dict(each.headers()), each.value()) for each in kafka.messages("orders.dead")[earlier_count:]]
+    orders = {int(headers["offset"]): value for headers, value in letters if headers["topic"] == b"orders"}
+    assert orders == dict(enumerate([None, None, None, None, b"[1]"], first_offset))
+
+
 def test_guide_passes_its_fault_matrix(terminal):
     terminal.follow(GUIDE)
 
@@ -129,6 +152,8 @@ def test_programs_end_each_order_truthfully(terminal, kafka, carrier, client):
         order_id: ["ship"] if end == "committed" else ["ship", "cancel"] for order_id, end in expected.items()
     }
     assert Counter(message.value() for message in kafka.messages("orders.dead")) == Counter(invalid + invalid_replies)
+
+    check_unusual_messages(kafka, client, consumer)
 
     # The operator's retry sends a new cancel, which the carrier confirms.
     carrier.is_repaired = True
