@@ -78,7 +78,10 @@ def wait_for_offset(kafka, offset):
 
 
 def check_unusual_messages(kafka, client, consumer):
-    """Send messages that are too large for a dead letter, have unreadable headers or contradict a reply."""
+    """Send messages that are too large for a dead letter, have unreadable headers or contradict a reply.
+
+    The consumer must have handled many messages, because Python checks less at a call that it has specialized.
+    """
     earlier_count = len(kafka.messages("orders.dead"))
     first_offset = len(kafka.messages("orders"))
     large = "x" * 5_000_000
