@@ -12,7 +12,7 @@ from typing import TypeVar, cast
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.json_format import ParseError
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from amends._definition.payloads.json_checks import (
     ANY,
@@ -25,7 +25,8 @@ from amends._definition.payloads.json_checks import (
 from amends._operator.errors import CommandError
 from amends._shared.formats import cut
 from amends._shared.inputs import BOM
-from amends._shared.payloads.rules import holds_sensitive, value_field
+from amends._shared.payloads.json import MAX_DIGITS
+from amends._shared.payloads.rules import DEPTH_LIMIT, holds_sensitive, value_field
 
 M = TypeVar("M", bound=Message)
 
@@ -37,13 +38,19 @@ def load_json(data: str | bytes, source: str) -> Json:
     """Decode JSON text, or bytes in UTF-8, UTF-16 or UTF-32. A byte order mark is allowed. Errors name `source`."""
     try:
         text = data.removeprefix(BOM) if isinstance(data, str) else data
-        return json.loads(text, object_pairs_hook=_unique, parse_float=WrittenFloat)
+        return json.loads(text, object_pairs_hook=_unique, parse_float=WrittenFloat, parse_int=_integer)
     except UnicodeDecodeError as error:
         raise CommandError(f"{source} is not UTF-8 text (byte {error.start}). Save it as UTF-8.") from error
     except ValueError as error:
         raise CommandError(f"{source} is not valid JSON: {error}") from error
     except RecursionError as error:
-        raise CommandError(f"{source} is nested too deeply.") from error
+        raise CommandError(f"{source} is nested too deeply: {DEPTH_LIMIT}.") from error
+
+
+def _integer(text: str) -> int:
+    if len(text.lstrip("-")) > MAX_DIGITS:
+        raise ValueError(f"an integer has more than {MAX_DIGITS:,} digits")
+    return int(text)
 
 
 def _unique(pairs: list[tuple[str, Json]]) -> dict[str, Json]:
@@ -69,13 +76,16 @@ def parse_json(
             fill(value, message)
         else:
             fill_message(value, message, pool)
+        message.FromString(message.SerializePartialToString())  # Only the binary parser counts each level of a Struct.
         return message
+    except (DecodeError, RecursionError):
+        raise CommandError(f"{source} is nested too deeply: {DEPTH_LIMIT}.") from None
     except InvalidFieldError as error:
         path = error.path
         problem = str(error)
         harmless = error.problem
         quotes_value = bool(error.quote)
-    except (ParseError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
+    except (ParseError, ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
         # Protobuf's parser names the failed field only in the text of its error.
         path = ".".join(_declared_names(kind, FAILED_FIELD.findall(str(error))))
         problem = FAILED_FIELD.sub("", str(error)).rstrip(". ")

@@ -11,7 +11,7 @@ import json
 import re
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any as Json
 
@@ -24,7 +24,7 @@ from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.rpc.transport import Transport
-from amends._definition.payloads.class_json import mark_nulls, proto_json
+from amends._definition.payloads.class_json import mark_parsed, proto_json
 from amends._definition.payloads.json_checks import fill_message
 from amends._definition.payloads.public_json import natural_json
 from amends._operator.errors import CommandError
@@ -47,6 +47,8 @@ from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 UNPRINTABLE = re.compile(r"[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 """Control and text-direction characters that JSON allows unescaped and terminals act on."""
 REGISTER_AGAIN = "Register the definition again."
+FILE_LIMIT_BYTES = 256 << 20
+"""Four times the highest payload limit, because JSON is longer than its protobuf form."""
 SHOWN_SIGNAL_BYTES = 4_096
 _UNDECODABLE = (TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error)
 
@@ -110,9 +112,12 @@ def read_payload(argument: str, option: str) -> Json:
         raise CommandError(f"Cannot read {option} from standard input, because it is closed.")
 
     try:
-        data = sys.stdin.buffer.read() if name == "-" else Path(expand_home(name)).read_bytes()
+        with nullcontext(sys.stdin.buffer) if name == "-" else Path(expand_home(name)).open("rb") as file:
+            data = file.read(FILE_LIMIT_BYTES + 1)
     except OSError as error:
         raise CommandError(f"Cannot read {option} from {name!r}: {error.strerror or error}") from error
+    if len(data) > FILE_LIMIT_BYTES:
+        raise CommandError(f"{option} is larger than {FILE_LIMIT_BYTES >> 20} MiB, which is the limit for JSON.")
     return load_json(data, option)
 
 
@@ -154,7 +159,7 @@ def pack_payload(
     def fill(given: Json, message: Message) -> None:
         converted = proto_json(given, kind)
         fill_message(converted, message, pool)
-        mark_nulls(converted, message)
+        mark_parsed(converted, message)
 
     payload = Any()
     try:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf import text_format
 
+from amends._definition.payloads.time_zones import local_text
 from amends._shared.payloads.json import read_json
 from amends._shared.payloads.marks import marks_of
 from amends._shared.payloads.reading import has_value
@@ -21,10 +22,14 @@ from amends._shared.payloads.rules import (
     payload_form,
     value_field,
 )
+from amends._shared.payloads.value_marks import field_marks, map_entries, ordered_json
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
+
+    from amends._shared.payloads.value_marks import FieldMarks
+    from amends.v1.payload_marks_pb2 import ValueMarks
 
 LINE_WIDTH = 60
 _FORMATS = {
@@ -75,37 +80,44 @@ def one_line(text: str) -> str:
 def field_texts(message: Any) -> dict[str, str]:
     """Return the text of each field that the sender has given."""
     texts: dict[str, str] = {}
+    marks = marks_of(message)
     is_union = payload_form(message.DESCRIPTOR) == UNION
     for field in message.DESCRIPTOR.fields:
         rule = field_rule(field) or PayloadField()
-        why = Absence.OMITTED if is_union else absence(field, rule, marks_of(message))
+        why = Absence.OMITTED if is_union else absence(field, rule, marks)
         # Masking clears a sensitive number or list, which must not read as None or as empty.
         if field.GetOptions().debug_redact and not has_value(message, field):
             continue
 
         if has_value(message, field) or why is Absence.EMPTY:
-            texts[field.name] = _field_text(getattr(message, field.name), field, rule)
+            texts[field.name] = _field_text(
+                getattr(message, field.name), field, rule.value, field_marks(marks, field.number)
+            )
         elif why is Absence.NULL:
             texts[field.name] = "None"
     return texts
 
 
-def _field_text(value: Any, field: FieldDescriptor, rule: PayloadField) -> str:
+def _field_text(value: Any, field: FieldDescriptor, rule: PayloadValue, marks: FieldMarks) -> str:
     if not field.is_repeated:
-        return _value_text(value, rule.value)
+        return _value_text(value, rule, marks.get(None))
     if value_field(field) is field:
-        return _enclosed("[", [_value_text(item, rule.value) for item in value], "]")
-    return _enclosed("{", [f"{key!r}: {_value_text(value[key], rule.value)}" for key in sorted(value)], "}")
+        return _enclosed("[", [_value_text(item, rule, marks.get(index)) for index, item in enumerate(value)], "]")
+    entries = map_entries(value, marks)
+    return _enclosed("{", [f"{key!r}: {_value_text(value[key], rule, own)}" for key, own in entries.items()], "}")
 
 
-def _value_text(value: Any, rule: PayloadValue) -> str:
+def _value_text(value: Any, rule: PayloadValue, marks: ValueMarks | None = None) -> str:
     kind = getattr(value, "DESCRIPTOR", None)
+    zone = f"[{marks.zone}]" if marks and marks.zone else ""
     if kind is None:
-        return _FORMATS.get(rule.format, "{!r}").format(value)
+        return _FORMATS.get(rule.format, "{!r}").format(f"{value}{zone}" if zone else value)
     if payload_form(kind):
         return python_text(value)
     if rule.format == PayloadValue.FORMAT_JSON:
-        return repr(read_json(value))
+        return repr(ordered_json(read_json(value), marks) if marks else read_json(value))
+    if marks and kind.full_name == "google.protobuf.Timestamp":
+        return repr(local_text(value, marks) + zone)
     if kind.full_name in ("google.protobuf.Timestamp", "google.protobuf.Duration"):
         return repr(value.ToJsonString())
     return f"{kind.name}({text_format.MessageToString(value, as_one_line=True, as_utf8=True)})"

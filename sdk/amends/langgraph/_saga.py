@@ -16,6 +16,8 @@ from amends._client.client_driven.known_steps import steps_with_effects
 from amends._client.client_driven.sync_sagas import SyncAttachedSaga
 from amends._definition.calls.methods import as_call, with_declared
 from amends._definition.parameters import NO_INPUT
+from amends._definition.payloads import message_class, payload_codec
+from amends._shared.payloads.value_marks import without_value_marks
 from amends._shared.threads import running_loop
 from amends.errors import SagaNotRunningError, StepFailed, StepNameInUseError
 from amends.langgraph._tasks.callbacks import Tasks
@@ -142,12 +144,17 @@ class GraphSaga(AttachedSaga):
 
     async def _call(self, name: str, call: Any = NO_INPUT, **options: Any) -> Any:
         self._running()
-        options = with_declared(as_call(call, f"step {name!r}").method, options)
+        method = as_call(call, f"step {name!r}").method
+        options = with_declared(method, options)
         send = partial(super().call, call=call, **options)
         if not options.get("read_only"):
             return await self._act(name, self.tasks.steps.call_key(name), send)
         read = self._requests.execute(name, call, None, None, {"read_only": True}).message
-        digest = self._thread.digest([read.method, read.request.value])
+        request = read.request.value
+        if payload_codec(method.request):  # Equal values are one read, whatever their zones and the order of dicts.
+            message = message_class(method.request).FromString(request)
+            request = without_value_marks(message).SerializePartialToString(deterministic=True)
+        digest = self._thread.digest([read.method, request])
         key = self.tasks.steps.call_key(f"{name} {digest}")
         step = self.tasks.steps.name_step(name, key)
         name = await self.tasks.watchdog.watched(self.tasks.steps.name_read(step, key))

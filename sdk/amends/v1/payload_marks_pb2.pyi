@@ -96,6 +96,7 @@ class PayloadMarks(_message.Message):
     SENT_DIGEST_FIELD_NUMBER: _builtins.int
     HAS_OBJECT_VALIDATOR_FIELD_NUMBER: _builtins.int
     CONSTRAINT_DIGESTS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
     validated: _builtins.bool
     """Python has run the validators of the sender's class on this value."""
     sets_attributes: _builtins.bool
@@ -150,6 +151,10 @@ class PayloadMarks(_message.Message):
     def constraint_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """A digest of the name and the constraints of each field in `changed_fields` that has constraints."""
 
+    @_builtins.property
+    def values(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueMarks]:
+        """The zones of times and the order of dicts. A later entry for the same value replaces an earlier one."""
+
     def __init__(
         self,
         *,
@@ -169,16 +174,79 @@ class PayloadMarks(_message.Message):
         sent_digest: _builtins.bytes = ...,
         has_object_validator: _builtins.bool | None = ...,
         constraint_digests: _abc.Iterable[_builtins.int] | None = ...,
+        values: _abc.Iterable[Global___ValueMarks] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator", "has_object_validator", b"has_object_validator", "non_default", b"non_default"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator", "attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "constraint_digests", b"constraint_digests", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "has_object_validator", b"has_object_validator", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sent_digest", b"sent_digest", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator", "attributes", b"attributes", "changed_fields", b"changed_fields", "checked_fields", b"checked_fields", "constraint_digests", b"constraint_digests", "default_fields", b"default_fields", "empty_fields", b"empty_fields", "error", b"error", "has_object_validator", b"has_object_validator", "non_default", b"non_default", "null_fields", b"null_fields", "removed_fields", b"removed_fields", "sent_digest", b"sent_digest", "sets_attributes", b"sets_attributes", "validated", b"validated", "validator_digest", b"validator_digest", "validator_version", b"validator_version", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__has_object_validator: _TypeAlias = _typing.Literal["has_object_validator"]  # noqa: Y015
     _WhichOneofArgType__has_object_validator: _TypeAlias = _typing.Literal["_has_object_validator", b"_has_object_validator"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__has_object_validator) -> _WhichOneofReturnType__has_object_validator | None: ...
 
 Global___PayloadMarks: _TypeAlias = PayloadMarks  # noqa: Y015
+
+@_typing.final
+class ValueMarks(_message.Message):
+    """What the protobuf form of one value leaves out. Without it, a `Timestamp` is in UTC and a dict is sorted by key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIELD_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    UTC_OFFSET_US_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    ABBREVIATION_FIELD_NUMBER: _builtins.int
+    FOLD_FIELD_NUMBER: _builtins.int
+    KEY_POSITIONS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    field: _builtins.int
+    """The number of the field. 0: the message itself, for the order of a `TypedDict` or the zone of an attribute."""
+    index: _builtins.int
+    """The index of a list's element, or of a map's entry among the sorted keys."""
+    key: _builtins.str
+    """The key of a map's entry as JSON, if bindings fill some of its entries. Or the name of an attribute."""
+    utc_offset_us: _builtins.int
+    """A time's offset from UTC, in microseconds."""
+    zone: _builtins.str
+    """The IANA name of its zone, such as "America/Los_Angeles". Empty: the offset is fixed."""
+    abbreviation: _builtins.str
+    """The name of a fixed offset, such as "PST". Optional."""
+    fold: _builtins.bool
+    """Python's `fold`: the local time occurs twice, and this is the second time."""
+    @_builtins.property
+    def key_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The position in the dict of each sorted key. For JSON, the positions of all objects that have several keys follow
+        each other. An object comes before its values, which are visited in the order of their sorted keys.
+        """
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In place of `key_positions`, the dict's keys as JSON. The dict may lack some of them."""
+
+    def __init__(
+        self,
+        *,
+        field: _builtins.int = ...,
+        index: _builtins.int = ...,
+        key: _builtins.str = ...,
+        utc_offset_us: _builtins.int = ...,
+        zone: _builtins.str = ...,
+        abbreviation: _builtins.str = ...,
+        fold: _builtins.bool = ...,
+        key_positions: _abc.Iterable[_builtins.int] | None = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["element", b"element", "index", b"index", "key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abbreviation", b"abbreviation", "element", b"element", "field", b"field", "fold", b"fold", "index", b"index", "key", b"key", "key_positions", b"key_positions", "keys", b"keys", "utc_offset_us", b"utc_offset_us", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_element: _TypeAlias = _typing.Literal["index", "key"]  # noqa: Y015
+    _WhichOneofArgType_element: _TypeAlias = _typing.Literal["element", b"element"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_element) -> _WhichOneofReturnType_element | None: ...
+
+Global___ValueMarks: _TypeAlias = ValueMarks  # noqa: Y015
 
 @_typing.final
 class FieldNumbers(_message.Message):

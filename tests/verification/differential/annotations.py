@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, Optional
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 from google.protobuf.type_pb2 import EnumValue
@@ -75,8 +76,19 @@ def _parsed(call, *texts):
 
 
 _JSON = (1, None, "", 0, False, 1.0, 2.5, "text", [], {}, [1, None, [2.0]], {"a": {"b": None}}, 2**53 + 1)
+_JSON += ({"b": [{"z": 1, "y": 2}], "a": 0},)
 _UUIDS = _parsed("UUID", "12345678-1234-4678-9234-567812345678", "00000000-0000-0000-0000-000000000000")
 _TIMES = _parsed("datetime.fromisoformat", "2030-01-02T03:04:05.000006+02:00", "1970-01-01T00:00:00Z")
+_TIMES += [
+    (
+        'datetime(2030, 12, 31, 20, tzinfo=ZoneInfo("America/Los_Angeles"))',
+        "2030-12-31T20:00:00-08:00[America/Los_Angeles]",
+    ),
+    (
+        'datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))',
+        "2030-10-27T02:30:00+01:00[Europe/Berlin]",
+    ),
+]
 SCALARS = {
     each.text: each
     for each in (

@@ -2,7 +2,8 @@
 
 The comparison makes these assumptions:
 
-* A `datetime` arrives as the same instant, in UTC.
+* ProtoJSON has no zones and no order, so its `Timestamp` arrives in UTC and its map is sorted by key.
+* A status keeps the offset of a time, but not its zone.
 * A field of a skipped step is None, empty or the target's default.
 * A field that ProtoJSON omits is None or empty, if a released SDK could have sent those bytes or the field has no
   default.
@@ -14,8 +15,9 @@ The comparison makes these assumptions:
 
 import dataclasses
 from copy import deepcopy
-from datetime import UTC, datetime
+from datetime import datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import NamedTuple
 
 import pydantic
@@ -38,18 +40,24 @@ class Expected(NamedTuple):
     output: object = None
 
 
-def snapshot(value):
-    """Return plain data that differs if a value or its type does."""
+def snapshot(value, *, zones=True):
+    """Return plain data that differs if a step could tell two values apart, even if they are equal."""
+    inner = partial(snapshot, zones=zones)
     if (names := _field_names(type(value))) is not None:
-        return type(value).__name__, {name: snapshot(getattr(value, name)) for name in sorted(names)}
+        return type(value).__name__, {name: inner(getattr(value, name)) for name in sorted(names)}
     if isinstance(value, dict):
-        return "dict", sorted(((snapshot(key), snapshot(item)) for key, item in value.items()), key=repr)
+        return type(value).__name__, [(inner(key), inner(item)) for key, item in value.items()]
     if isinstance(value, list | tuple | set | frozenset):
-        items = [snapshot(each) for each in value]
+        items = [inner(each) for each in value]
         return type(value).__name__, sorted(items, key=repr) if isinstance(value, set | frozenset) else items
     if isinstance(value, pydantic.SecretStr | pydantic.SecretBytes):
         return f"{type(value).__name__}({value.get_secret_value()!r})"
-    return repr(value.astimezone(UTC) if isinstance(value, datetime) else value)
+    if not isinstance(value, datetime):
+        return repr(value)
+
+    local = type(value).__name__, str(value.date()), value.isoformat()
+    in_half_a_year = value + timedelta(weeks=26)
+    return (*local, value.fold, value.tzname(), str(value.tzinfo), in_half_a_year.isoformat()) if zones else local
 
 
 def _field_names(cls):

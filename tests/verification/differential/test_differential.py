@@ -1,6 +1,8 @@
 """A step gets the value that plain Python would compute, or the field is refused by name."""
 
 import re
+from datetime import UTC, datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -75,6 +77,9 @@ def test_generator_has_every_supported_scalar_type():
     assert {each.__name__ for each in BUILTIN} <= SCALARS.keys()
 
 
-def test_oracle_tells_equal_values_of_different_types_apart():
+def test_oracle_tells_equal_values_apart_by_type_order_and_zone():
     values = [1, 1.0, True, [1], (1,), {1}, frozenset({1}), {1: 1}, {True: 1}]
+    values += [{1: 1, 2: 2}, {2: 2, 1: 1}]
+    zones = [UTC, timezone(timedelta(hours=1)), ZoneInfo("Europe/Berlin")]
+    values += [datetime(2030, 1, 1, tzinfo=UTC).astimezone(zone) for zone in zones]
     assert len({repr(oracle.snapshot(each)) for each in values}) == len(values)

@@ -1,5 +1,7 @@
 """Draws a value of an annotation, as Python source and as the JSON that means the same."""
 
+from json import dumps, loads
+
 from tests.verification.differential.annotations import EMPTY, Value
 
 REFUSED = {"int": "7", "str": "'bad'", "Decimal": "Decimal('7')"}
@@ -24,8 +26,7 @@ class Values:
         form = hint.form
         if hint.values:
             value = dice.choice(hint.values)
-            # Protobuf's `Value` has the same bytes for 1.0 and 1.
-            return Value(value.source.replace(".0", ""), value.json) if self._is_proto and form == "json" else value
+            return _as_proto_json(hint, value) if self._is_proto else value
         if form == "class":
             return self._instance(self._schema[hint.text], in_pydantic)
         if form == "optional":
@@ -55,10 +56,14 @@ class Values:
     def _collection(self, hint, in_pydantic):
         if hint.form == "dict":
             items = {key: self._element(hint.parts[1], in_pydantic) for key in self.keys(hint.parts[0])}
+            if self._is_proto:
+                items = dict(sorted(items.items(), key=lambda entry: entry[0].json))
             json = {str(key.json).lower() if key.json in (True, False) else str(key.json): each.json
                     for key, each in items.items()}  # fmt: skip
             return Value(written(hint, [f"{key.source}: {each.source}" for key, each in items.items()]), json)
         items = [self._element(hint.parts[0], in_pydantic) for _ in range(self._dice.choice([1, 0, 2]))]
+        if hint.form in ("set", "frozenset") and not self._is_proto:  # The amends command refuses a repeated member.
+            items = list({each.source: each for each in items}.values())
         return Value(written(hint, [each.source for each in items]), [each.json for each in items])
 
     def _element(self, hint, in_pydantic):
@@ -94,6 +99,18 @@ class Values:
 
 
 _REFUSED_JSON = (("int", 7), ("str", "bad"), ("Decimal", "7"))
+
+
+def _as_proto_json(hint, value):
+    """Return what is left of a value in protobuf's own JSON."""
+    if hint.form == "json":
+        # Protobuf's `Value` has the same bytes for 1.0 and 1, and its objects have no order.
+        return Value(repr(loads(dumps(value.json, sort_keys=True))).replace(".0", ""), value.json)
+    if hint.key not in ("datetime", "OffsetDatetime"):
+        return value
+    text, _, _ = value.json.partition("[")
+    source = f"datetime.fromisoformat({text!r})"
+    return Value(f"{source}.astimezone(UTC)" if hint.key == "datetime" else source, text)
 
 
 def written(hint, items):

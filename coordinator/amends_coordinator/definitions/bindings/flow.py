@@ -23,6 +23,7 @@ from amends_coordinator.core.model.states import ACTION, IntentState
 from amends_coordinator.core.model.step_sets import nth
 from amends_coordinator.definitions.bindings.moves import ABSENT, Read, Value, reader
 from amends_coordinator.definitions.bindings.parse_cache import with_cache
+from amends_coordinator.definitions.bindings.zones_and_orders import marks_getter
 from amends_coordinator.definitions.errors import DamagedPayloadError, PayloadError, listing
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import find_path
@@ -93,11 +94,14 @@ class FlowReaders:
             return values
         return lambda saga: next(iter(values(saga)), ())  # The only payload, if there is one, holds the list.
 
-    def item(self, name: str) -> Callable[[Saga, int], Value]:
-        """Return a reader of one item of a fan-out that has started. Its cost does not depend on the list's length."""
+    def item(self, name: str, *, marks: bool = False) -> Callable[[Saga, int], Value]:
+        """Return a reader of one item of a fan-out that has started. Its cost does not depend on the list's length.
+
+        With `marks`, it searches for the item's `ValueMarks` instead.
+        """
         step, path = _location(self.fan_outs[name])
         kind = self._type(step)
-        read = _getter(find_path(kind, path))
+        read = (marks_getter if marks else _getter)(find_path(kind, path))
         if not step:
             parse_input = with_cache(_parser(kind), kind)
             return lambda saga, index: read(parse_input(saga.input))[index]
@@ -121,12 +125,20 @@ class FlowReaders:
         step, path = _location(self.fan_outs[name])
         return find_path(self._type(step), path)[-1].message_type if path else self._type(step)
 
-    def values(self, step: str, path: str, part: str = "response") -> Callable[[Payloads], list[Value]]:
-        """Return a reader of one field in each request or response of a step. The step "" is the input."""
+    def item_source(self, name: str) -> Sequence[FieldDescriptor]:
+        """Return the path of the field that holds a fan-out's items."""
+        step, path = _location(self.fan_outs[name])
+        return find_path(self._type(step), path)
+
+    def values(
+        self, step: str, path: str, part: str = "response", *, marks: bool = False
+    ) -> Callable[[Payloads], list[Value]]:
+        """Return a reader of one field, or its `marks`, in each request or response of a step. "" is the input."""
         kind = self._type(step, part)
         payloads = self._payloads(step, part)
         parse = _parser(kind)
-        read = _getter(find_path(kind, path), needs_validation=part == "request")
+        fields = find_path(kind, path)
+        read = marks_getter(fields) if marks else _getter(fields, needs_validation=part == "request")
         return lambda saga: [read(parse(payload)) for payload in payloads(saga)]
 
     def time_us(self, source: pb.TimeSource) -> Callable[[Payloads], int]:

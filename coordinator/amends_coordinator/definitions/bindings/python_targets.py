@@ -18,9 +18,11 @@ from amends._shared.payloads.marks import (
 )
 from amends._shared.payloads.reading import UnreadableFieldError, has_value, read_path
 from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, payload_form, value_field
+from amends._shared.payloads.value_marks import may_have_value_marks
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
+from amends_coordinator.definitions.bindings.zones_and_orders import copies_value_marks, source_marks, write_value_marks
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
@@ -96,11 +98,16 @@ def added_fields_move(source: Sequence[FieldDescriptor]) -> Move:
         if value is None:
             return
         marks = marks_of(value)
-        if marks is None or not has_undeclared_field(value, marks):
+        if marks is None:
+            return
+        declared = built.DESCRIPTOR.fields_by_number
+        # These belong to added fields or, like the order of a `TypedDict`, to the whole message.
+        if other_values := [entry for entry in marks.values if entry.field not in declared]:
+            add_marks(built, PayloadMarks(values=other_values))
+        if not has_undeclared_field(value, marks):
             return
 
         added = type(built).FromString(value.SerializePartialToString())
-        declared = built.DESCRIPTOR.fields_by_number
         # Once the declared fields are cleared, only the added ones remain, as unknown fields.
         for field in built.DESCRIPTOR.fields:
             added.ClearField(field.name)
@@ -194,6 +201,8 @@ def python_move(source: Sequence[FieldDescriptor], target: Target, *, needs_vali
     is_json = takes_json(target)
     is_refused = may_be_none(source, target) and not takes_none(target)
     declares_default = bool(source) and source[-1].has_default_value
+    has_marks = may_have_value_marks(target.fields[-1])
+    reads_marks = copies_value_marks(source, target)
 
     def copy(origin: Message, built: Message) -> None:
         value = read_path(origin, source, needs_validation=needs_validation)
@@ -202,6 +211,8 @@ def python_move(source: Sequence[FieldDescriptor], target: Target, *, needs_vali
         # A JSON value stores None as its own null. `mark_literals` has already set other nullable targets to None.
         if value is not None or is_json:
             write(built, value)
+            if has_marks:
+                write_value_marks(built, target, source_marks(origin, source).values() if reads_marks else ())
         elif is_refused:
             raise UnreadableFieldError(none_problem(source, target))
 

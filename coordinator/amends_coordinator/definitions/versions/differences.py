@@ -29,6 +29,7 @@ from amends._shared.payloads.rules import (
 )
 from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.errors import listing
+from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 
 if TYPE_CHECKING:
@@ -196,7 +197,8 @@ def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
             inner = value_field(read_field).message_type
             # The bytes of an object also change when its class gains a field.
             is_object = inner is not None and class_rules(inner) is not None
-            has_other_value = not is_object and written_rule.default_value != read_rule.default_value
+            written_value = comparable(pair.written, written_rule.default_value)
+            has_other_value = not is_object and written_value != comparable(pair.read, read_rule.default_value)
             is_constant = (
                 written_rule.default_kind in _CONSTANT_DEFAULTS and read_rule.default_kind in _CONSTANT_DEFAULTS
             )

@@ -13,10 +13,18 @@ from typing import Any as Json
 from google.protobuf.json_format import ParseDict
 
 from amends._definition.payloads import from_message, message_class
-from amends._definition.payloads.json_checks import InvalidFieldError, WrittenFloat, check_json, check_value
-from amends._definition.payloads.public_json import inner_messages
+from amends._definition.payloads.codec import REPEATED_ITEMS
+from amends._definition.payloads.json_checks import (
+    InvalidFieldError,
+    WrittenFloat,
+    check_floats,
+    check_json,
+    check_value,
+)
+from amends._definition.payloads.public_json import inner_messages, map_keys
+from amends._definition.payloads.time_zones import WrittenTime
 from amends._shared.payloads.json import escaped
-from amends._shared.payloads.marks import add_marks, python_messages
+from amends._shared.payloads.marks import add_marks, python_messages, values_of
 from amends._shared.payloads.reading import has_value
 from amends._shared.payloads.rules import (
     BOX,
@@ -25,13 +33,16 @@ from amends._shared.payloads.rules import (
     MODEL,
     TUPLE,
     UNION,
+    field_name,
     field_rule,
+    is_datetime,
     parsed,
     payload_form,
     value_field,
 )
+from amends._shared.payloads.value_marks import collection_marks, json_marks, map_marks, may_have_value_marks, placed
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
-from amends.v1.payload_marks_pb2 import PayloadMarks
+from amends.v1.payload_marks_pb2 import PayloadMarks, ValueMarks
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -56,7 +67,7 @@ def from_public_json(kind: type[T], text: str) -> T:
         check_json(fields, descriptor, "")  # The parser would take the letters of a text for unknown fields.
 
     ParseDict(fields, message, ignore_unknown_fields=True)
-    mark_nulls(fields, message)
+    mark_parsed(fields, message)
 
     # The writer has built the object in Python. A validator that changes a field must not change it a second time.
     for _, inner in python_messages(message):
@@ -97,8 +108,8 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     }
 
 
-def mark_nulls(value: Json, message: Json) -> None:
-    """Record which fields of a parsed message its ProtoJSON gave as null or empty. All others were omitted."""
+def mark_parsed(value: Json, message: Json) -> None:
+    """Mark a parsed message with what its JSON says beyond ProtoJSON: null and empty fields, zones and orders."""
     form = payload_form(message.DESCRIPTOR)
     if not form:
         return
@@ -111,11 +122,45 @@ def mark_nulls(value: Json, message: Json) -> None:
         if not has_value(message, field):
             marked = marks.null_fields if item is None else marks.empty_fields
             marked.append(field.number)
+        elif may_have_value_marks(field):
+            marks.values.extend(_field_marks(item, message, field))
         for holder, place, inner in inner_messages(value, key, message, field):
-            mark_nulls(holder[place], inner)
+            mark_parsed(holder[place], inner)
+        _check_set(message, field)
 
-    if form != UNION:
+    if form != UNION or marks.values:
         add_marks(message, marks)
+
+
+def _field_marks(value: Json, message: Json, field: FieldDescriptor) -> list[ValueMarks]:
+    is_json = (field_rule(field) or PayloadField()).value.format == PayloadValue.FORMAT_JSON
+
+    def describe(element: Json) -> ValueMarks | None:
+        if isinstance(element, WrittenTime):
+            return element.marks
+        return json_marks(element) if is_json else None
+
+    if not field.is_repeated:
+        marks = describe(value)
+        return [] if marks is None else [placed(marks, field.number)]
+    if value_field(field) is field:
+        return collection_marks(field.number, map(describe, value))
+    keys = map_keys(value, getattr(message, field.name))
+    return map_marks(field.number, {key: describe(value[text]) for text, key in keys.items()})
+
+
+def _check_set(message: Json, field: FieldDescriptor) -> None:
+    """Refuse an array with repeated items for a set, as the SDK refuses such a list. A model drops them itself."""
+    rule = field_rule(field) or PayloadField()
+    if not rule.unique or payload_form(field.containing_type) == MODEL:
+        return
+    members = values_of(message, field)
+    if field.message_type is None:
+        distinct = {parsed(member, rule.value) for member in members}
+    else:
+        distinct = {member.SerializeToString(deterministic=True) for member in members}
+    if len(distinct) < len(members):
+        raise InvalidFieldError("", f"{field_name(field)}: {REPEATED_ITEMS}")
 
 
 def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
@@ -132,11 +177,15 @@ def _field(value: Json, field: FieldDescriptor, path: str) -> Json:
 
 def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: str) -> Json:
     rule = declared.value
-    if rule.format == PayloadValue.FORMAT_JSON:
-        try:
-            return escaped(value, tags_allowed=True)
-        except ValueError as error:
-            raise InvalidFieldError(path, str(error)) from error
+    try:
+        if rule.format == PayloadValue.FORMAT_JSON:
+            converted = escaped(value, tags_allowed=True)
+            check_floats(value, path)
+            return converted
+        if isinstance(value, str) and is_datetime(field, rule):
+            value = WrittenTime(value)
+    except (ValueError, OverflowError) as error:
+        raise InvalidFieldError(path, str(error)) from error
 
     if rule.choice_values and value not in list(rule.choices):
         text = json.dumps(value)
@@ -147,16 +196,21 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
         return value.text if isinstance(value, WrittenFloat) else str(value)
 
     if declared.validator == PayloadField.VALIDATOR_CHANGES and not payload_form(field.message_type):
-        assert field.containing_type is not None
-        try:
-            check_value(value, field, field.containing_type.file.pool, path)
-            if isinstance(value, str):
-                parsed(value, rule)
-        except InvalidFieldError as error:
-            raise InvalidFieldError(path, error.problem, f"{error.quote}. {_VALIDATOR_ADVICE}") from error
-        except ValueError as error:
-            raise InvalidFieldError(path, f"{error}. {_VALIDATOR_ADVICE}") from error
+        _check_before_validator(value, field, rule, path)
     return value if field.message_type is None else proto_json(value, field.message_type, path)
+
+
+def _check_before_validator(value: Json, field: FieldDescriptor, rule: PayloadValue, path: str) -> None:
+    """Explain why a value that the field's validator would convert is refused."""
+    assert field.containing_type is not None
+    try:
+        check_value(value, field, field.containing_type.file.pool, path)
+        if isinstance(value, str):
+            parsed(value, rule)
+    except InvalidFieldError as error:
+        raise InvalidFieldError(path, error.problem, f"{error.quote}. {_VALIDATOR_ADVICE}") from error
+    except ValueError as error:
+        raise InvalidFieldError(path, f"{error}. {_VALIDATOR_ADVICE}") from error
 
 
 def _union(value: Json, kind: Descriptor, path: str) -> Json:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+from array import array
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any as Json
@@ -20,7 +21,9 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
+from google.protobuf.wrappers_pb2 import DoubleValue
 
+from amends._definition.payloads.exact_numbers import converted_number, exact_float
 from amends._shared.formats import cut
 from amends._shared.inputs import as_rfc3339, parse_seconds
 
@@ -33,6 +36,7 @@ DURATION = "google.protobuf.Duration"
 STRING_TYPES = (TIMESTAMP, DURATION, "google.protobuf.FieldMask")
 ANY = "google.protobuf.Any"
 MAX_FLOAT32 = Decimal("3.4028236e38")
+_DOUBLE = cast("FieldDescriptor", DoubleValue.DESCRIPTOR.fields_by_name["value"])
 
 
 class WrittenFloat(float):
@@ -104,6 +108,7 @@ def _check_message(value: Json, kind: Descriptor, pool: DescriptorPool, path: st
     if kind.file.name == WRAPPERS:
         return _check_scalar(value, kind.fields_by_name["value"], path)
     if kind.file.name == STRUCT:
+        check_floats(value, path)
         # The round trip visits every integer, at any depth.
         json.loads(json.dumps(value), parse_int=lambda digits: _check_double(int(digits), path))
         return value
@@ -217,17 +222,38 @@ def _letters(name: str) -> str:
 
 
 def _check_number(value: Json, field: FieldDescriptor, path: str) -> None:
+    text = value.text if isinstance(value, WrittenFloat) else str(value)
     try:
-        number = Decimal(str(value))
+        number = Decimal(text)
     except ArithmeticError:
-        return _expect(False, "a number", value, path)
-    if field.type in (field.TYPE_FLOAT, field.TYPE_DOUBLE):
-        limit = MAX_FLOAT32 if field.type == field.TYPE_FLOAT else 2**1024
-        return _expect(not number.is_finite() or -limit < number < limit, "a number in range", value, path)
-    # Protobuf converts an integer with a decimal point or an exponent through a double.
-    exact = number.is_finite() and (str(value).lstrip("+-").isdecimal() or -(2**53) < number < 2**53)
-    return _expect(exact, "an integer without a decimal point or exponent", value, path)
+        raise _unexpected("a number", value, path) from None
+
+    is_integer = text.lstrip("+-").isdecimal()
+    if field.type not in (field.TYPE_FLOAT, field.TYPE_DOUBLE):
+        # Protobuf converts an integer with a decimal point or an exponent through a double.
+        is_exact = number.is_finite() and (is_integer or number.copy_abs() < 2**53)
+        _expect(is_exact, "an integer without a decimal point or exponent", value, path)
+        _expect(number.copy_abs() < 2**64, "an integer of at most 64 bits", value, path)
+        _expect(converted_number(number, int) is not None, "an integer", value, path)
+    elif number.is_finite():
+        is_single = field.type == field.TYPE_FLOAT
+        _expect(number.copy_abs() < (MAX_FLOAT32 if is_single else 2**1024), "a number in range", value, path)
+        stored = array("f" if is_single else "d", [float(number)])[0]
+        _expect(bool(stored) == bool(number), "a number in range", value, path)
+        _expect(not is_integer or stored == number, "a number that a float would not round", value, path)
+
+
+def check_floats(value: Json, path: str) -> None:
+    """Refuse a number at any depth of a JSON value that a double would turn into infinity or zero."""
+    if isinstance(value, WrittenFloat):
+        _check_number(value, _DOUBLE, path)
+    elif value.__class__ in (list, dict):
+        for part in value.values() if value.__class__ is dict else value:
+            check_floats(part, path)
 
 
 def _check_double(number: int, path: str) -> None:
-    _expect(float(number) == number, "a string, because a Struct would round this number", number, path)
+    try:
+        exact_float(number)
+    except ValueError:
+        raise _unexpected("a string, because a Struct would round this number", number, path) from None

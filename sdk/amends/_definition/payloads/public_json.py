@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from decimal import Decimal
 from functools import lru_cache
 from typing import TYPE_CHECKING
 from typing import Any as Json
@@ -10,6 +11,8 @@ from typing import Any as Json
 from google.protobuf.json_format import MessageToDict
 
 from amends._definition.payloads import message_class, to_message
+from amends._definition.payloads.json_checks import TIMESTAMP
+from amends._definition.payloads.time_zones import local_text
 from amends._shared.long_steps import PROGRESS_LIMIT_BYTES
 from amends._shared.payloads.marks import marks_of
 from amends._shared.payloads.reading import has_value
@@ -25,14 +28,17 @@ from amends._shared.payloads.rules import (
     payload_form,
     value_field,
 )
+from amends._shared.payloads.value_marks import field_marks, map_entries, may_have_value_marks, ordered_json
 from amends.errors import DefinitionError
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
+from amends.v1.payload_marks_pb2 import ValueMarks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
+    from amends._shared.payloads.value_marks import FieldMarks
     from amends.v1.payload_marks_pb2 import PayloadMarks
 
 
@@ -43,7 +49,8 @@ def public_json(value: object, what: str) -> str:
         raise DefinitionError(f"{what} is never masked, so {kind.__name__} cannot have a sensitive field")
 
     message = to_message(kind, value, what)
-    text = json.dumps(natural_json(MessageToDict(message), message), ensure_ascii=False, sort_keys=True)
+    fields = json.loads(json.dumps(MessageToDict(message), sort_keys=True))  # A protobuf map has no stable order.
+    text = json.dumps(natural_json(fields, message), ensure_ascii=False)
     size_bytes = len(text.encode())
     if size_bytes > PROGRESS_LIMIT_BYTES:
         raise DefinitionError(f"{what} has {size_bytes:,} bytes as JSON, and the limit is {PROGRESS_LIMIT_BYTES:,}")
@@ -67,6 +74,10 @@ def natural_json(value: Json, message: Json) -> Json:
             holder[place] = natural_json(holder[place], inner)
         if field.json_name in value and (field_rule(field) or PayloadField()).value.format == PayloadValue.FORMAT_JSON:
             value[field.json_name] = json.loads(json.dumps(value[field.json_name]), parse_float=_json_number)
+        if may_have_value_marks(field) and has_value(message, field):
+            value[field.json_name] = _with_marks(
+                value[field.json_name], message, field, field_marks(marks, field.number)
+            )
         if form != UNION and not has_value(message, field):
             _add_absent(value, field, marks)
 
@@ -75,6 +86,25 @@ def natural_json(value: Json, message: Json) -> Json:
     if form == TUPLE:
         return [value.get(field.json_name) for field in message.DESCRIPTOR.fields]
     return value
+
+
+def _with_marks(value: Json, message: Json, field: FieldDescriptor, marks: FieldMarks) -> Json:
+    """Give the times in a field their offsets, and its objects their order. RFC 3339 has no place for a zone's name."""
+    stored = getattr(message, field.name)
+    kind = value_field(field).message_type
+    is_json = (field_rule(field) or PayloadField()).value.format == PayloadValue.FORMAT_JSON
+
+    def shown(element: Json, stored_element: Json, own: ValueMarks | None) -> Json:
+        if is_json:
+            return ordered_json(element, own or ValueMarks())
+        return local_text(stored_element, own) if own and kind and kind.full_name == TIMESTAMP else element
+
+    if not field.is_repeated:
+        return shown(value, stored, marks.get(None))
+    if value_field(field) is field:
+        return [shown(element, stored[index], marks.get(index)) for index, element in enumerate(value)]
+    texts = {key: text for text, key in map_keys(value, stored).items()}
+    return {texts[key]: shown(value[texts[key]], stored[key], own) for key, own in map_entries(stored, marks).items()}
 
 
 def _json_number(text: str) -> float:
@@ -103,7 +133,13 @@ def inner_messages(value: Json, key: str, message: Json, field: FieldDescriptor)
     elif value_field(field) is field:
         yield from ((value[key], index, inner) for index, inner in enumerate(stored))
     else:
-        key_type: Json = next(iter(stored)).__class__
-        for text in list(value[key]):
-            map_key = (text == "true") if key_type is bool else key_type(text)
+        for text, map_key in map_keys(value[key], stored).items():
             yield value[key], text, stored[map_key]
+
+
+def map_keys(value: Json, stored: Json) -> dict[str, Json]:
+    """Return the key of a map that is not empty for each key of its JSON object."""
+    key_type = next(iter(stored)).__class__
+    if key_type is str:
+        return {text: text for text in value}
+    return {text: text == "true" if key_type is bool else int(Decimal(text)) for text in value}

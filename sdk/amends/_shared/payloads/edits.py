@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from amends._shared.payloads.marks import add_marks, detach, marks_of, python_messages, sent_fields, values_of
-from amends._shared.payloads.rules import FIELD_NUMBERS, Absence, absence, class_rules, field_rule
+from amends._shared.payloads.rules import FIELD_NUMBERS, UNION, Absence, absence, class_rules, field_rule, payload_form
 from amends.v1.annotations_pb2 import PayloadField
 from amends.v1.payload_marks_pb2 import FieldNumbers, PayloadMarks
 
@@ -41,7 +41,7 @@ def mark_non_default(message: Message, has_private_default: Callable[[Message, s
     """Record which fields differ from their defaults, for a reader whose class lacks some. Earlier records stay."""
     for _, inner in python_messages(message):
         marks = marks_of(inner)
-        if marks is not None and not marks.HasField("non_default"):
+        if marks is not None and not marks.HasField("non_default") and payload_form(inner.DESCRIPTOR) != UNION:
             numbers = [
                 field.number
                 for field in inner.DESCRIPTOR.fields

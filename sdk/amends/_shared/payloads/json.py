@@ -13,11 +13,21 @@ from google.protobuf.struct_pb2 import NULL_VALUE
 
 MAX_DEPTH = 25
 """Each level takes three messages, and protobuf parses 100."""
+MAX_DIGITS = 4_300
+"""Python has the same limit for the text of an integer, because a conversion takes quadratic time."""
 EXACT_INTEGERS = range(-(2**53) + 1, 2**53)
 INT = "$int"
 FLOAT = "$float"
 DICT = "$dict"
 TAGS = (INT, FLOAT, DICT)
+_TOO_MANY_DIGITS = 10**MAX_DIGITS
+
+
+def check_digits(number: int) -> int:
+    """Return an integer that is short enough for a conversion to text or to a `Decimal`, or raise `ValueError`."""
+    if abs(number) >= _TOO_MANY_DIGITS:
+        raise ValueError(f"the integer has more than {MAX_DIGITS:,} digits")
+    return number
 
 
 def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
@@ -33,7 +43,7 @@ def escaped(value: Any, *, tags_allowed: bool = False, depth: int = 0) -> Any:
     if value is None or issubclass(kind, (bool, str)):
         return value
     if issubclass(kind, int):
-        return int(value) if int(value) in EXACT_INTEGERS else {INT: str(int(value))}
+        return int(value) if int(value) in EXACT_INTEGERS else {INT: str(check_digits(int(value)))}
     if issubclass(kind, float):
         return value if math.isfinite(value) and not value.is_integer() else {FLOAT: repr(float(value))}
     if issubclass(kind, list):

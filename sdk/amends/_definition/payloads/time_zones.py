@@ -1,0 +1,114 @@
+"""Converts between the time zone of a `datetime` or a `time` and its marks.
+
+The stored instant always holds. The offset gives the local time, also one that the clocks skip. The zone's name gives
+the rules for later arithmetic.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, time, timedelta, timezone
+from typing import Any, Self
+from zoneinfo import ZoneInfo
+
+from amends._shared.inputs import as_rfc3339
+from amends._support.optional_classes import is_any_of
+from amends.v1.payload_marks_pb2 import ValueMarks
+
+_MICROSECOND = timedelta(microseconds=1)
+_ZONE_SUFFIX = re.compile(r"\[([\w/+-]{1,64})\]\Z")
+
+
+def zone_marks(value: object) -> ValueMarks | None:
+    """Return what a `Timestamp` leaves out of a time, or None if that is nothing. Raises `ValueError`."""
+    if not isinstance(value, datetime | time):
+        return None  # It is a reference, or an attribute of another type.
+    zone = value.tzinfo
+    offset = value.utcoffset()
+    if zone is None or offset is None or zone is UTC:
+        return ValueMarks(fold=True) if value.fold else None
+
+    marks = ValueMarks(utc_offset_us=offset // _MICROSECOND, fold=bool(value.fold))
+    # In arithmetic, a zone of pytz keeps the offset that `localize` has chosen.
+    is_fixed = is_any_of(zone, "pytz.tzinfo.BaseTzInfo") or zone.utcoffset(None) is not None
+    if isinstance(zone, ZoneInfo) and zone.key:
+        marks.zone = zone.key
+    elif not is_fixed:
+        raise ValueError(
+            f"a {type(zone).__name__} has no name by which its reader could find the time zone: convert the value, "
+            "as with astimezone(ZoneInfo(name)) or astimezone(UTC)"
+        )
+    elif value.tzname() != timezone(offset).tzname(None):
+        marks.abbreviation = value.tzname() or ""
+    return marks if marks.ListFields() else None
+
+
+def marks_beyond_offset(value: object) -> ValueMarks | None:
+    """Like `zone_marks`, for a time that is stored as text with its offset."""
+    marks = zone_marks(value)
+    return marks if marks is not None and (marks.zone or marks.abbreviation or marks.fold) else None
+
+
+def in_zone(value: Any, marks: ValueMarks) -> Any:
+    """Return a stored `datetime` or `time` as its sender had it, or raise `ValueError`."""
+    if value.tzinfo is None:
+        return value.replace(fold=int(marks.fold))
+
+    offset = marks.utc_offset_us * _MICROSECOND
+    fixed = timezone(offset, marks.abbreviation) if marks.abbreviation else timezone(offset)
+    zone = _zone_named(marks.zone) if marks.zone else fixed
+    if isinstance(value, time):
+        return value.replace(tzinfo=zone, fold=int(marks.fold))
+
+    local = value if value.utcoffset() == offset else value.astimezone(fixed)
+    zoned = local.replace(tzinfo=zone, fold=int(marks.fold))
+    # The offsets differ if the zone's rules have changed since the value was sent.
+    return zoned if zoned.utcoffset() == offset else value.astimezone(zone)
+
+
+class WrittenTime(str):
+    """A time in JSON, without the name of its zone. Its `marks` keep that name and the offset."""
+
+    __slots__ = ("marks",)
+
+    marks: ValueMarks | None
+
+    def __new__(cls, text: str) -> Self:
+        """Read a time such as "2027-03-01T20:00:00-08:00[America/Los_Angeles]". Raises `ValueError` for its zone."""
+        suffix = _ZONE_SUFFIX.search(text)
+        written = super().__new__(cls, text[: suffix.start()] if suffix else text)
+        written.marks = None
+        try:
+            value = datetime.fromisoformat(as_rfc3339(written) or written)
+        except ValueError:
+            return written  # The check of the field's type reports it.
+
+        if suffix and value.tzinfo:
+            value = _with_named_zone(value, _zone_named(suffix[1]))
+        written.marks = zone_marks(value)
+        return written
+
+
+def local_text(stamp: Any, marks: ValueMarks) -> str:
+    """Return a `Timestamp` of any descriptor pool as RFC 3339 with its offset. That format has only whole minutes."""
+    offset = marks.utc_offset_us * _MICROSECOND
+    if not offset or offset % timedelta(minutes=1):
+        return str(stamp.ToJsonString())
+    return str(stamp.ToDatetime(timezone(offset)).isoformat())
+
+
+def _with_named_zone(value: datetime, zone: ZoneInfo) -> datetime:
+    for fold in (0, 1):
+        zoned = value.replace(tzinfo=zone, fold=fold)
+        if zoned.utcoffset() == value.utcoffset():
+            return zoned
+    if value.utcoffset():
+        raise ValueError("the time zone has another offset at that time")
+    return value.astimezone(zone)  # A time in UTC names only the instant.
+
+
+def _zone_named(name: str) -> ZoneInfo:
+    try:
+        return ZoneInfo(name)
+    except (LookupError, OSError, ValueError):
+        raise ValueError("this process does not know the time zone: check its name, or install tzdata") from None
