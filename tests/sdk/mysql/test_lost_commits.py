@@ -1,5 +1,6 @@
 """With each driver, `rejects=` tells a refusal of the server from a lost reply to COMMIT."""
 
+import re
 import select
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from tests.support.engines import outside_engine
 pytestmark = mysql.ONLY
 
 BOOK = text("INSERT INTO booking VALUES (1)")
+COMMIT = re.compile(rb"(?i)\x03(\x00\x01)?COMMIT$")  # The C library of MySQL sends an empty list of query attributes.
 
 
 @contextmanager
@@ -30,7 +32,7 @@ def losing_the_commits_reply(url):
             while True:
                 for source in select.select([client, server], [], [])[0]:
                     data = source.recv(65536)
-                    if not data or (source is server and request.upper().endswith(b"\x03COMMIT")):
+                    if not data or (source is server and COMMIT.search(request)):
                         return
                     if source is client:
                         request = data
