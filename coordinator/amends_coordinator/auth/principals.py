@@ -7,6 +7,7 @@ import json
 import os
 import re
 import secrets
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 TOKEN_PREFIX = "amends_"  # noqa: S105 - lets secret scanners recognise a token
+MAX_TABLE_LINES = 200
+"""How far a table with a mistake is searched for its valid start."""
 
 
 class Role(StrEnum):
@@ -135,21 +138,48 @@ class _Document(BaseModel):
     principal: list[Entry] = []
 
 
-class AuthFile:
-    """A parsed auth file. The constructor raises `CredentialsError`."""
+def _entries_in(content: bytes) -> list[Entry]:
+    return _Document.model_validate(parse_toml(content)).principal
 
-    def __init__(self, path: str, content: bytes) -> None:
+
+class AuthFile:
+    """The entries of an auth file, indexed for lookups."""
+
+    def __init__(self, entries: Sequence[Entry]) -> None:
+        self.entries = entries
+        self.with_saga_ids = [entry for entry in entries if entry.saga_ids]
+        self._by_hash = {entry.token_sha256.lower(): entry for entry in entries if entry.token_sha256}
+
+    @classmethod
+    def parse(cls, path: str, content: bytes) -> Self:
+        """Raises `CredentialsError` for any mistake."""
         try:
-            self.entries = _Document.model_validate(parse_toml(content)).principal
+            entries = _entries_in(content)
         except ValidationError as error:
             raise CredentialsError(f"{path}: {_describe(error)}") from None
         except ValueError as error:
             raise CredentialsError(f"{path} is not valid TOML: {error}") from None
-        with_tokens = [entry for entry in self.entries if entry.token_sha256]
-        self._by_hash = {entry.token_sha256.lower(): entry for entry in with_tokens}
-        self.with_saga_ids = [entry for entry in self.entries if entry.saga_ids]
-        if len(self._by_hash) < len(with_tokens):
+
+        hashes = [entry.token_sha256.lower() for entry in entries if entry.token_sha256]
+        if len(set(hashes)) < len(hashes):
             raise CredentialsError(f"{path}: two principals have the same token_sha256")
+        return cls(entries)
+
+    def after_invalid_edit(self, content: bytes) -> AuthFile:
+        """Read each table of an invalid successor on its own, so that a mistake undoes no revocation."""
+        tables = re.split(rb"(?m)^(?=[ \t]*\[)", content)
+        return AuthFile([entry for table in tables for entry in self._usable_entries(table)])
+
+    def _usable_entries(self, table: bytes) -> list[Entry]:
+        with suppress(ValueError):
+            return _entries_in(table)
+
+        # Stray lines may follow an unchanged table. But the start of an edited one could lack its `expires`.
+        lines = table.splitlines(keepends=True)[:MAX_TABLE_LINES]
+        for count in range(len(lines), 0, -1):
+            with suppress(ValueError):
+                return [entry for entry in _entries_in(b"".join(lines[:count])) if entry in self.entries]
+        return []
 
     def by_token(self, token: str) -> Entry | None:
         return self._by_hash.get(token_hash(token))
@@ -190,10 +220,10 @@ def create_token(path: Path, **fields: Any) -> str:
             content = file.read()
             addition = encode_like(table, content)
 
-            AuthFile(str(path), content)  # reports the errors that the file already has
+            AuthFile.parse(str(path), content)  # reports the errors that the file already has
             # The result is parsed before it is written, so that a failure leaves the file as it was.
             try:
-                extended = AuthFile(str(path), content + addition)
+                extended = AuthFile.parse(str(path), content + addition)
             except CredentialsError:
                 advice = "replace `principal = [...]` with one [[principal]] table for each entry"
                 raise CredentialsError(f"cannot append to {path}; {advice}") from None

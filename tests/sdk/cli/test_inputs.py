@@ -93,7 +93,7 @@ def test_token_is_appended_to_any_auth_file(saved):
     before = file.read_bytes()
     token = create_token(file, name="ops", roles=["operator"])
     assert file.read_bytes().startswith(before)
-    parsed = AuthFile(str(file), file.read_bytes())
+    parsed = AuthFile.parse(str(file), file.read_bytes())
     assert [(each.name, *each.roles) for each in parsed.entries] == [("ci", "viewer"), ("ops", "operator")]
     assert parsed.by_token(token).name == "ops"
 
