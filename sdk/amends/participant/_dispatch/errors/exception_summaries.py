@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import traceback
+from collections.abc import Iterable
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
@@ -18,7 +19,7 @@ from amends.participant import _wire as wire
 from amends.participant._dispatch.errors.exception_chains import exception_chain
 from amends.participant._dispatch.errors.known_libraries import INSTALLED_PACKAGE
 from amends.participant._dispatch.errors.lost_replies import http_statuses
-from amends.participant._dispatch.errors.rejection_messages import rejection_message
+from amends.participant._dispatch.errors.rejection_messages import rejection_message, without_secrets
 from amends.participant.errors import NotDone, OutcomeUnknownError, leaves_of
 
 DEV_MESSAGE_LIMIT_BYTES = 500
@@ -60,10 +61,11 @@ def details_text(error: BaseException, request: Message | None = None) -> str:
     return text + "".join(f"; called from {_place(frame)}" for frame in _frames(error)[1:])
 
 
-def dev_summary(error: BaseException) -> bytes:
+def dev_summary(error: BaseException, payloads: Iterable[Message] = ()) -> bytes:
     """Describe the exception and its innermost frames, one per line."""
     bug = _bug_in(error)
-    headline = " ".join(f"{type(bug).__name__}: {exception_message(bug)}".split()).removesuffix(":")
+    message = without_secrets(exception_message(bug), bug, payloads)
+    headline = " ".join(f"{type(bug).__name__}: {message}".split()).removesuffix(":")
     lines = [wire.cut_utf8(headline, DEV_MESSAGE_LIMIT_BYTES)]
     for frame in _frames(error):
         place = f"at {frame.filename}:{frame.lineno} in {frame.name}"
