@@ -32,14 +32,8 @@ _types: WeakKeyDictionary[Schema, dict[str, tuple[type[Message], bool]]] = WeakK
 
 def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> bytes:
     """Return a masked copy of a serialized message."""
-    known = _types.setdefault(schema, {})
     try:
-        if type_name not in known:
-            descriptor = schema.message(type_name)
-            kind = message_class(descriptor)
-            sensitive = any(map(_may_be_sensitive, reachable_types(descriptor)))
-            known[type_name] = (kind, sensitive)
-        kind, sensitive = known[type_name]
+        kind, sensitive = _class_of(type_name, schema)
         message = kind.FromString(value)
     except (DecodeError, DescriptorError):
         return b""
@@ -55,8 +49,20 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
 
 
 def may_be_masked(type_name: str, schema: Schema) -> bool:
-    """Whether a message of this type can hold a sensitive field."""
-    return any(map(_may_be_sensitive, reachable_types(schema.message(type_name))))
+    """Whether a message of this type can hold a sensitive field. One of an unknown type can."""
+    try:
+        _, sensitive = _class_of(type_name, schema)
+    except DescriptorError:
+        return True
+    return sensitive
+
+
+def _class_of(type_name: str, schema: Schema) -> tuple[type[Message], bool]:
+    known = _types.setdefault(schema, {})
+    if type_name not in known:
+        descriptor = schema.message(type_name)
+        known[type_name] = (message_class(descriptor), any(map(_may_be_sensitive, reachable_types(descriptor))))
+    return known[type_name]
 
 
 def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the class is built at run time

@@ -17,6 +17,7 @@ from amends_coordinator.grpc_api.mapping import (
     explain_call,
     explain_wait,
     intent_message,
+    is_output_redacted,
     saga_with_dead_letters,
     shown_payload,
     write_milestones,
@@ -175,6 +176,8 @@ class SagaEncoder:
                 stored = replace(stored, saga=replace(stored.saga, output=None))
                 large_name = "output"
             part = saga_with_dead_letters(stored, self._definition)
+            if large_name:
+                part.output_redacted = is_output_redacted(self._stored.saga, self._definition)
             write_milestones(part, stored.saga)
             part.trace_id = self._trace_id
             if self._waits is not None:

@@ -35,7 +35,7 @@ class Credentials:
         key_file: The certificate's unencrypted PEM key.
         tls: Whether to use TLS. By default it is used with any TLS file, and to send a token to another machine.
             Pass False only if something else, such as a service mesh, encrypts the connection.
-        reveal: Ask for `debug_redact` fields unmasked. This needs the operator role.
+        reveal: Ask for `debug_redact` fields unmasked. With authentication, this needs the operator role.
 
     Raises:
         CredentialsError: A file is missing or invalid, or the arguments conflict.

@@ -41,7 +41,8 @@ class Backend:
         self.templates = environment()
         self.anonymous = connect("")
         self.as_user = connect(_token.get)
-        self.unmasked = connect(_token.get, reveal=True)
+        self.anonymous_unmasked = connect("", reveal=True)
+        self.as_user_unmasked = connect(_token.get, reveal=True)
         self.reader = Connection(config.reader) if config.reader else None
         self.jobs: dict[str, Job] = {}
 
@@ -57,7 +58,8 @@ class Backend:
     async def aclose(self) -> None:
         for job in list(self.jobs.values()):
             await job.stop()
-        for connection in filter(None, (self.anonymous, self.as_user, self.unmasked, self.reader)):
+        connections = (self.anonymous, self.anonymous_unmasked, self.as_user, self.as_user_unmasked, self.reader)
+        for connection in filter(None, connections):
             await connection.close()
 
 
@@ -78,6 +80,11 @@ class Visit:
     def may_act(self) -> bool:
         """Whether to offer commands. The coordinator authorizes each one again."""
         return "operator" in self.caller.roles
+
+    @property
+    def unmasked(self) -> Connection:
+        """A connection like `api` that asks for sensitive fields."""
+        return self.backend.as_user_unmasked if self.caller.authenticated else self.backend.anonymous_unmasked
 
     async def read_form(self) -> None:
         """Read a URL-encoded body and check its CSRF token."""

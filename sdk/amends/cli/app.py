@@ -48,7 +48,7 @@ def options(
     ] = None,
     key_file: Annotated[str | None, typer.Option(metavar="FILE", help="Its key (AMENDS_KEY_FILE).")] = None,
     tls: Annotated[bool | None, typer.Option("--tls/--no-tls", help="Force TLS on or off (AMENDS_TLS).")] = None,
-    reveal: Annotated[bool, typer.Option("--reveal", help="Show redacted fields. Needs the operator role.")] = False,
+    reveal: Annotated[bool, typer.Option("--reveal", help="Show redacted fields. Only operators may.")] = False,
 ) -> None:
     """Declare the global options."""
     files = {"token_file": token_file, "ca_file": ca_file, "cert_file": cert_file, "key_file": key_file}

@@ -107,9 +107,9 @@ async def test_commit_returns_the_whole_pivot_response(secured):
         assert (await saga.commit(pivot=saga.defer("store", Store.with_request(INPUT)))).receipt == RECEIPT
 
 
-async def test_nothing_is_masked_without_authentication(site):
+async def test_fields_are_masked_without_authentication_too(site):
     async with site.coordinator(auth_file="", jwks="", jwt_issuer="", jwt_audience=""), site.client() as client:
-        assert CARD in canaries(await (await client.start(store, INPUT)).get())
+        assert not canaries(await (await client.start(store, INPUT)).get())
 
 
 async def exercise(site, bad_tokens):

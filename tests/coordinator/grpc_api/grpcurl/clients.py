@@ -23,12 +23,12 @@ async def run(program: Path, *arguments: str) -> str:
 
 
 async def by_grpcurl(program: Path, address: str, method: str, **request: object) -> Any:
-    return parsed(await run(program, "-plaintext", "-d", json.dumps(request), address, f"amends.v1.{method}"))
+    return parsed(await run(program, "-plaintext", *_REVEAL, "-d", json.dumps(request), address, f"amends.v1.{method}"))
 
 
 async def by_buf(address: str, method: str, **request: object) -> Any:
     url = f"http://{address}/amends.v1.{method}"
-    return parsed(await run(BUF, "curl", *_AS_GRPC, "--reflect", "-d", json.dumps(request), url))
+    return parsed(await run(BUF, "curl", *_AS_GRPC, *_REVEAL, "--reflect", "-d", json.dumps(request), url))
 
 
 async def methods_by_buf(address: str) -> set[str]:
@@ -42,4 +42,5 @@ def parsed(output: str) -> Any:
         raise AssertionError(output) from error
 
 
+_REVEAL = ("-H", "amends-reveal: true")  # Masking would empty each `Any` that does not parse.
 _AS_GRPC = ("--protocol", "grpc", "--http2-prior-knowledge")
