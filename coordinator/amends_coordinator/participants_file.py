@@ -65,6 +65,10 @@ def _is_number(value: object) -> bool:
     return type(value) is int and value in INT32
 
 
+def _is_boolean(value: object) -> bool:
+    return isinstance(value, bool)
+
+
 KINDS: Mapping[str, tuple[str, Callable[[object], bool]]] = {
     "target": ("a string", _is_string),
     "services": ("a list of strings", _is_string_list),
@@ -72,6 +76,8 @@ KINDS: Mapping[str, tuple[str, Callable[[object], bool]]] = {
     "headers": ("a table of strings", _is_string_table),
     "token_file": ("a string", _is_string),
     "capacity": ("an integer", _is_number),
+    "forward_baggage": ("true or false", _is_boolean),
+    "insecure": ("true or false", _is_boolean),
     "tls": ("a table of strings, which may be empty", _is_string_table),
 }
 

@@ -26,7 +26,9 @@ capacity = 16
 tls = { ca_file = "ca.pem", client_certificate_file = "me.pem", client_key_file = "me.key", server_name = "bank" }
 
 [participants.post]
-target = "127.0.0.1:7300"
+target = "post.example:7300"
+insecure = true
+forward_baggage = true
 """
 
 
@@ -60,7 +62,7 @@ def test_all_keys_are_parsed(tmp_path: Path) -> None:
     assert post.participant == "post"
     assert post.descriptors is None
     assert post.services == ()
-    assert post.connection == StaticConnection(target="127.0.0.1:7300")
+    assert post.connection == StaticConnection(target="post.example:7300", insecure=True, forward_baggage=True)
 
 
 def test_unset_or_empty_file_declares_nothing(tmp_path: Path) -> None:
@@ -114,16 +116,20 @@ def test_errors_name_table_and_key_but_no_values(tmp_path: Path) -> None:
     [
         ("[participants.bank\n", " (AMENDS_PARTICIPANTS_FILE) is not valid TOML: "),
         ('[participants.bank]\n"\\u001b[2J" = 1', r"\x1b[2J: unknown key"),
-        ("[participants.bank]\ntarget = 'a:1'\nheaders = {te = '1'}", "is reserved"),
+        ("[participants.bank]\ntarget = 'localhost:1'\nheaders = {te = '1'}", "is reserved"),
+        ("[participants.bank]\ntarget = 'bank.example:80'", "[participants.bank] tls: is required for another machine"),
         ("participants = 3", ": participants must be a table"),
-        ("[participants.Bank]\ntarget = 'a:1'", ": [participants.Bank] name: 'Bank' is not of the form"),
-        ("[participants.bank]\ntarget = 'a:1'\ncapacity = 9999999999", ": [participants.bank] capacity: must be"),
-        ("[participants.bank]\ntarget = 'a:1'\ndescriptors = 'text'", "text holds no descriptors; `protoc"),
+        ("[participants.Bank]\ntarget = 'localhost:1'", ": [participants.Bank] name: 'Bank' is not of the form"),
         (
-            '[participants.bank]\ntarget = "a:1"\ndescriptors = "a\\u0000"',
+            "[participants.bank]\ntarget = 'localhost:1'\ncapacity = 9999999999",
+            ": [participants.bank] capacity: must be",
+        ),
+        ("[participants.bank]\ntarget = 'localhost:1'\ndescriptors = 'text'", "text holds no descriptors; `protoc"),
+        (
+            '[participants.bank]\ntarget = "localhost:1"\ndescriptors = "a\\u0000"',
             "[participants.bank] descriptors: must not contain a NUL character.",
         ),
-        ("[participants.bank]\ntarget = 'a:1'\ndescriptors = 'large'", "large has more than 32768 bytes"),
+        ("[participants.bank]\ntarget = 'localhost:1'\ndescriptors = 'large'", "large has more than 32768 bytes"),
     ],
 )
 def test_error_messages(tmp_path: Path, text: str, reported: str) -> None:
@@ -136,7 +142,7 @@ def test_error_messages(tmp_path: Path, text: str, reported: str) -> None:
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_file_saved_on_windows(tmp_path, encoding):
     file = tmp_path / "participants.toml"
-    file.write_text("[participants.bank]\r\ntarget = 'a:1'\r\nheaders = { X-Tenant = 'Shop' }\r\n", encoding)
+    file.write_text("[participants.bank]\r\ntarget = 'localhost:1'\r\nheaders = { X-Tenant = 'Shop' }\r\n", encoding)
     (bank,) = read_participants(str(file), payload_limit_bytes=LIMIT_BYTES)
     assert bank.connection.headers == (("x-tenant", "Shop"),)
 

@@ -42,6 +42,8 @@ class StaticConnection:
         token_file: A file in the secrets directory whose token is sent with every call.
         capacity: The maximum number of concurrent calls. 0 means unlimited.
         unclaimed_services: Those of its services that only a step which names the participant may call here.
+        forward_baggage: Whether its calls carry the saga's W3C baggage.
+        insecure: Whether its registration has allowed plaintext to another machine.
     """
 
     target: str
@@ -50,6 +52,8 @@ class StaticConnection:
     token_file: str = ""
     capacity: int = 0
     unclaimed_services: tuple[str, ...] = ()
+    forward_baggage: bool = False
+    insecure: bool = False
 
 
 class NotDescribedError(Exception):

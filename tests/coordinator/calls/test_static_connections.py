@@ -6,6 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+from msgspec import structs
+
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
@@ -59,6 +62,16 @@ async def test_configured_headers_are_sent() -> None:
     assert answer.outcome is Outcome.SUCCEEDED
     assert received[0]["x-tenant"] == "shop"
     assert received[0]["idempotency-key"] == "s/pay/compensation"
+
+
+@pytest.mark.parametrize(("forward_baggage", "expected"), [(False, None), (True, "user=ann")])
+async def test_baggage_is_sent_only_if_the_registration_asks(forward_baggage, expected) -> None:
+    received: list[dict[str, str | bytes]] = []
+    async with listening(received) as address:
+        directory = OneStatic(StaticConnection(target=address, forward_baggage=forward_baggage))
+        async with calling(directory) as participants:
+            await participants.call(structs.replace(compensation(), baggage="user=ann"))
+    assert received[0].get("baggage") == expected
 
 
 async def test_echoed_header_is_redacted() -> None:

@@ -19,7 +19,7 @@ Code = grpc.StatusCode
 
 
 def static_request(name: str = "bank", /, **connection: object) -> pb.RegisterParticipantRequest:
-    how = pb.StaticConnection(**{"target": "bank.example:443", **connection})
+    how = pb.StaticConnection(**{"target": "bank.example:443", "insecure": True, **connection})
     return pb.RegisterParticipantRequest(name=name, connection=how, descriptors=scenario_files())
 
 

@@ -112,14 +112,17 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
     for arguments, text in (
         (("--target", CLOSED_ADDRESS), f"{CLOSED_ADDRESS} failed the reflection request (UNAVAILABLE"),
         (("--target", "there"), "connection.target: 'there' is not HOST:PORT"),
-        (("--target", "a:1", "--header", "s3cret"), "--header: expected KEY=VALUE"),
-        (("--target", "a:1", "--token-file", "t"), "connection.token_file: needs TLS"),
-        (("--target", "a:1", "--ca-file", "ca.pem"), "cannot read ca.pem in the coordinator's secrets directory"),
-        (("--target", "a:1", "--descriptors", "gone"), "Cannot read gone"),
-        (("--target", "a:1", "--descriptors", str(tmp_path / "empty")), "descriptors: describe no service"),
-        (("--target", "a:1", "--descriptors", str(proto)), "is not a descriptor set.\nUse --proto"),
+        (("--target", "localhost:1", "--header", "s3cret"), "--header: expected KEY=VALUE"),
+        (("--target", "localhost:1", "--token-file", "t"), "connection.token_file: needs TLS"),
         (
-            ("--target", "a:1", "--descriptors", str(junk)),
+            ("--target", "localhost:1", "--ca-file", "ca.pem"),
+            "cannot read ca.pem in the coordinator's secrets directory",
+        ),
+        (("--target", "localhost:1", "--descriptors", "gone"), "Cannot read gone"),
+        (("--target", "localhost:1", "--descriptors", str(tmp_path / "empty")), "descriptors: describe no service"),
+        (("--target", "localhost:1", "--descriptors", str(proto)), "is not a descriptor set.\nUse --proto"),
+        (
+            ("--target", "localhost:1", "--descriptors", str(junk)),
             "protoc --include_imports --descriptor_set_out=F",
         ),
     ):
@@ -140,9 +143,9 @@ async def test_add_validates_options_and_accepts_descriptors(tmp_path: Path, run
     assert added.stdout.splitlines()[1:] == ["  acme.v1.ChargeService"]
     assert "static, over TLS" in (await run("list")).stdout
 
-    by_proto = await run("add", "tills", "--target", "a:1", "--proto", str(proto), "-I", str(tmp_path))
+    by_proto = await run("add", "tills", "--target", "localhost:1", "--proto", str(proto), "-I", str(tmp_path))
     assert by_proto.exit_code == 0
-    assert by_proto.stdout == "participant tills at a:1 serves:\n  plain.Tills\n"
+    assert by_proto.stdout == "participant tills at localhost:1 serves:\n  plain.Tills\n"
 
 
 async def test_add_reports_an_imported_service_that_it_does_not_claim(run, tmp_path):

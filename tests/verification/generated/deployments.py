@@ -106,6 +106,7 @@ class Deployment(Rehearsal):
         await self.withdraw(name, 1)
         request = registration_of(name, self._services[name])
         request.connection.target = f"{name}:1"
+        request.connection.insecure = True
         await until_answered(lambda: self._registry.RegisterParticipant, request)
 
     async def announce(self, name, number, barriers):

@@ -23,6 +23,8 @@ def connection_of(message: pb.StaticConnection) -> StaticConnection:
         token_file=message.token_file,
         capacity=message.capacity,
         unclaimed_services=tuple(message.unclaimed_services),
+        forward_baggage=message.forward_baggage,
+        insecure=message.insecure,
     )
 
 
@@ -34,6 +36,8 @@ def connection_message(connection: StaticConnection) -> pb.StaticConnection:
         token_file=connection.token_file,
         capacity=connection.capacity,
         unclaimed_services=connection.unclaimed_services,
+        forward_baggage=connection.forward_baggage,
+        insecure=connection.insecure,
     )
     if connection.tls is not None:
         message.tls.CopyFrom(

@@ -11,6 +11,7 @@ from amends_coordinator.engine.registry.connections import connection_of
 from amends_coordinator.engine.registry.static_participants import StaticRequest
 from amends_coordinator.grpc_api.validation import ADDRESS, NAME
 from amends_coordinator.ports.connections import SECRET_NAME
+from amends_coordinator.telemetry.config import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,10 +58,14 @@ def _check_target(checks: Checks, target: str) -> None:
     if not target:
         checks.fault(path, "is required, for example 'bank.example:443'")
         return
-    scheme = next((scheme for scheme in DNS_SCHEMES if target.startswith(scheme)), "")
-    match = ADDRESS.fullmatch(target[len(scheme) :])
+    match = _address_in(target)
     if not match or not 1 <= int(match["port"]) <= 65_535:
         checks.fault(path, f"{quote(target)} is not HOST:PORT or dns:///HOST:PORT, for example 'bank.example:443'")
+
+
+def _address_in(target: str) -> re.Match[str] | None:
+    scheme = next((scheme for scheme in DNS_SCHEMES if target.startswith(scheme)), "")
+    return ADDRESS.fullmatch(target[len(scheme) :])
 
 
 def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
@@ -82,6 +87,14 @@ def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
         checks.fault("connection.tls.server_name", f"{quote(tls.server_name)} is not a valid host name")
     if connection.token_file and not connection.HasField("tls"):
         checks.fault("connection.token_file", "needs TLS: a token is never sent in plain text; set tls")
+    elif not (connection.HasField("tls") or connection.insecure or _is_on_this_machine(connection.target)):
+        checks.fault("connection.tls", "is required for another machine: set it, or accept plaintext with insecure")
+
+
+def _is_on_this_machine(target: str) -> bool:
+    """An invalid target counts, because it has a fault of its own."""
+    match = _address_in(target)
+    return match is None or is_loopback(match[0].rpartition(":")[0])
 
 
 def _check_headers(checks: Checks, headers: Mapping[str, str]) -> None:

@@ -52,6 +52,8 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
     client_certificate_file: Annotated[str, typer.Option(metavar="NAME", help="Certificate chain for mTLS.")] = "",
     client_key_file: Annotated[str, typer.Option(metavar="NAME", help="Private key for mTLS.")] = "",
     server_name: Annotated[str, typer.Option(metavar="HOST", help="Expected name in the server's certificate.")] = "",
+    insecure: Annotated[bool, typer.Option("--insecure", help="Allow plaintext calls to another machine.")] = False,
+    forward_baggage: Annotated[bool, typer.Option("--forward-baggage", help="Send each saga's W3C baggage.")] = False,
     header: Annotated[
         list[str] | None,
         typer.Option(metavar="KEY=VALUE", help="Metadata for every call. Not for secrets. Repeatable."),
@@ -89,6 +91,8 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
         headers=read_headers(header or []),
         token_file=clean(token_file),
         capacity=capacity,
+        forward_baggage=forward_baggage,
+        insecure=insecure,
     )
     request = RegisterParticipantRequest(
         name=name,
