@@ -26,6 +26,8 @@ ENTRYPOINT ["python", "-m"]
 
 FROM runtime AS coordinator
 ENV AMENDS_LOG_FORMAT=json
+# A blank URL stops the start. The default, a SQLite file, would be lost with the container.
+ENV AMENDS_LEDGER_URL=""
 EXPOSE 7070
 ENTRYPOINT ["amends"]
 CMD ["serve", "--host", "0.0.0.0"]

@@ -20,6 +20,7 @@ x-node: &node
 x-shop: &shop
   build: {context: .., dockerfile: deploy/Dockerfile, target: shop}
   restart: unless-stopped
+  environment: {AMENDS_INSECURE: "true"}
   volumes: ["shop:/data"]
 
 services:

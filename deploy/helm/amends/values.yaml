@@ -20,14 +20,14 @@ ledger:
 tls:
   secretName: amends-tls  # tls.crt and tls.key, and ca.crt for the next two options.
   requireClientCertificates: false
-  participants: false  # Call self-registering participants over mutual TLS.
+  participants: true  # Call self-registering participants over mutual TLS. false needs insecure.
 auth:
   secretName: amends-auth  # auth.toml, from `amends token create`.
 encryption:
   secretName: ""  # keys, from `amends key create`.
 files:
   secretName: ""  # Mounted at /etc/amends/files as AMENDS_SECRETS_DIR. It can also hold PostgreSQL's CA certificate.
-insecure: false  # Allow an empty tls.secretName or auth.secretName.
+insecure: false  # Allow an empty tls.secretName or auth.secretName, or tls.participants=false.
 
 ports:
   grpc: 7070

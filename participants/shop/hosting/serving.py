@@ -88,6 +88,7 @@ async def hosted(name: str, service: HostedService, config: HostConfig) -> Async
             interceptors=interceptors,
             credentials=credentials,
             server_credentials=credentials.for_server() if os.environ.get("AMENDS_CERT_FILE") else None,
+            insecure=os.environ.get("AMENDS_INSECURE") == "true",
         )
         server.add(service.servicer(database))
         yield server

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from amends._connection.channel import is_local
 from amends.participant import _arguments as arguments
 from amends.participant._dispatch.servers.error_masking import behaviour_of, replace_behaviour
 from amends.participant.errors import InvalidParticipantError
@@ -86,3 +87,15 @@ class SyncRequireCaller(_CallerCheck, grpc.ServerInterceptor):
     ) -> Handler | None:
         """Return the handler for one call."""
         return self._with_caller_check(continuation(handler_call_details), handler_call_details)
+
+
+def require_protection(host: str, credentials: grpc.ServerCredentials | None, interceptors: Iterable[object]) -> None:
+    """Refuse a port at which another machine could run steps. TLS alone admits every client of the CA, or anyone."""
+    checks_caller = any(isinstance(interceptor, RequireCaller) for interceptor in interceptors)
+    is_wildcard = not host.strip("0.:[]")  # As an address to dial, a wildcard is local.
+    is_exposed = is_wildcard or not is_local(host)
+    if is_exposed and not (credentials is not None and checks_caller):
+        raise InvalidParticipantError(
+            f"other machines could run this participant's steps at host={host!r}: pass server_credentials= and "
+            "interceptors=[RequireCaller(...)], or accept the risk with insecure=True"
+        )

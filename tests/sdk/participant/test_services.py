@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 
 import grpc
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool
 from grpc_health.v1.health_pb2_grpc import HealthServicer  # type: ignore[import-untyped] # ships no types
 
+from amends import RequireCaller
 from amends.participant import InvalidParticipantError, ParticipantServer, StepInterceptor, SyncStepInterceptor
 from amends.participant._dispatch.services import descriptors_of, read_servicer
 from amends.v1 import annotations_pb2
@@ -133,3 +135,16 @@ def test_invalid_server_arguments(arguments: dict[str, object], sentence: str) -
     usual: dict[str, object] = {"name": "payments", "coordinator": "localhost:7070"}
     with pytest.raises(InvalidParticipantError, match=sentence):
         ParticipantServer(**{**usual, **arguments})  # type: ignore[arg-type] # pyright: ignore[reportArgumentType] # wrong on purpose
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "[::0]", "10.0.0.7", "payments.internal"])  # noqa: S104 - never bound
+def test_port_beyond_loopback_needs_tls_and_a_caller_check(host: str) -> None:
+    server = partial(ParticipantServer, "payments", coordinator="localhost:7070", host=host, advertise="10.0.0.7")
+    tls = {"server_credentials": grpc.local_server_credentials()}
+    check = {"interceptors": [RequireCaller("coordinator.test")]}
+
+    for incomplete in ({}, tls, check):
+        with pytest.raises(InvalidParticipantError, match="other machines could run"):
+            server(**incomplete)
+    server(**tls, **check)
+    server(insecure=True)

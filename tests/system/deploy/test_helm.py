@@ -55,6 +55,7 @@ def test_selectors_match_the_nodes_and_mounts_have_volumes():
     "option",
     [
         ALL_SECRETS,
+        "--set=insecure=true,tls.participants=false",
         "--set=stopGraceSeconds=60.5,env.AMENDS_PORT=7070",
         "--set=env.AMENDS_STOP_GRACE_S=120,env.AMENDS_MAX_RUNNING_SAGAS.value=100",
         "--set=insecure=true,tls.secretName=,auth.secretName=",
@@ -75,7 +76,7 @@ def test_missing_value_is_named(name):
 
 
 def test_every_pod_gets_the_values_with_the_types_that_kubernetes_requires():
-    flags = ("--set=podAnnotations.retries=3,env.FLAG=false", "--set-string=tls.participants=false")
+    flags = ("--set=podAnnotations.retries=3,env.FLAG=false", "--set-string=tls.participants=false,insecure=true")
     chart = render("--values", TYPED_VALUES, *flags)
 
     workloads = {kind: spec for kind, spec in chart.items() if "template" in spec}
@@ -135,6 +136,7 @@ def test_null_values_render_as_empty():
         ("--set=networkPolicy.from.metrics=[]", "metrics must be a list"),
         ("--set=env.AMENDS_HEALTH_PORT=8081", "set ports.health instead"),
         ("--set=stopGraceSeconds=60s", "without a unit"),
+        ("--set=tls.participants=false", "accept plaintext calls to participants with insecure=true"),
         ("--set=tls.requireClientCertificates=ture", "expected true or false"),
     ],
 )

@@ -121,7 +121,10 @@ labels: {{- include "amends.selector" . | nindent 2 }}
 {{- fail "set tls.secretName and auth.secretName, or accept the risk with insecure=true" }}
 {{- end }}
 {{- $clients := include "amends.enabled" .Values.tls.requireClientCertificates }}
-{{- $participants := include "amends.enabled" .Values.tls.participants }}
+{{- $participants := and .Values.tls.secretName (include "amends.enabled" .Values.tls.participants) }}
+{{- if not (or $participants (include "amends.enabled" .Values.insecure)) }}
+{{- fail "set tls.participants=true, or accept plaintext calls to participants with insecure=true" }}
+{{- end }}
 AMENDS_INSECURE: {{ include "amends.enabled" .Values.insecure | default false }}
 AMENDS_PORT: {{ .Values.ports.grpc }}
 AMENDS_HEALTH_PORT: {{ .Values.ports.health }}
@@ -130,7 +133,7 @@ AMENDS_STOP_GRACE_S: {{ .Values.stopGraceSeconds }}
 {{- if .Values.tls.secretName }}
 AMENDS_TLS_CERT_FILE: /etc/amends/tls/tls.crt
 AMENDS_TLS_KEY_FILE: /etc/amends/tls/tls.key
-{{- else if or $clients $participants }}
+{{- else if $clients }}
 {{- fail "mutual TLS needs tls.secretName" }}
 {{- end }}
 {{- if $clients }}
