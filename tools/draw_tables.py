@@ -159,7 +159,7 @@ def settings() -> str:
     rows = (
         (
             f"`{PREFIX}{name.upper()}`",
-            "unset" if field.default in {"", None} else f"`{field.default}`",
+            "unset" if field.default in {"", None} or name == "ledger_name" else f"`{field.default}`",
             docstrings[name],
         )
         for name, field in Settings.model_fields.items()

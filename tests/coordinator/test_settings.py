@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -74,18 +75,24 @@ def test_misspelt_variables_are_detected() -> None:
 
 
 @pytest.mark.provokes("misspelt-setting")
-def test_misspelt_variable_is_logged_unless_accepted(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setenv("AMENDS_PROT", "1")
-    monkeypatch.setenv("AMENDS_LEASE_TTL", "5")
-    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "misspelt-setting:AMENDS_LEASE_TTL")
+def test_misspelt_variable_stops_the_start_unless_it_is_accepted_by_name(monkeypatch, tmp_path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AMENDS_LEDGER_URI", "sqlite:///meant.db")
+    monkeypatch.setenv("AMENDS_DB_PORT", "tcp://10.0.0.1:5432")  # from a Kubernetes Service named amends-db
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "misspelt-setting")
 
-    with bootstrap.standard_logging():
-        bootstrap.warn_of_misspelt_variables()
+    with pytest.raises(SettingsError, match="AMENDS_LEDGER_URI is not a setting: rename it to AMENDS_LEDGER_URL"):
+        asyncio.run(bootstrap.serve(Settings.load()))
+    with pytest.raises(SettingsError, match="AMENDS_LEDGER_URI"):
+        bootstrap.migrate()
+    assert not list(tmp_path.iterdir())
 
-    (message,) = caplog.messages
-    assert message.endswith("repair='rename it to AMENDS_PORT [misspelt-setting]'")
+    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "misspelt-setting:AMENDS_LEDGER_URI")
+    assert "nothing to do" in bootstrap.migrate("memory:")
+
+
+def test_blank_ledger_url_of_the_image_asks_for_one() -> None:
+    assert "set it to a postgresql:// URL" in faults(ledger_url="")[0]
 
 
 def test_conflicting_settings_are_reported_together() -> None:
@@ -107,6 +114,8 @@ def test_prometheus_port_must_differ_from_the_api_port() -> None:
 
 def test_non_loopback_host_requires_insecure() -> None:
     assert "AMENDS_INSECURE=true" in faults(host="10.0.0.7")[0]
+    without_participant_ca = {"tls_cert_file": "a", "tls_key_file": "b", "auth_file": "c"}
+    assert "AMENDS_PARTICIPANT_CA_FILE" in faults(host="10.0.0.7", **without_participant_ca)[0]
     assert Settings.load(host="10.0.0.7", insecure=True).host == "10.0.0.7"
     assert [is_loopback(host) for host in ("localhost", "127.9.9.9", "::1", "[::1]")] == [True] * 4
     assert not any(is_loopback(host) for host in ("0.0.0.0", "::", "example.org", "127.0.0.1.example.org"))  # noqa: S104  # not bound

@@ -141,8 +141,8 @@ def test_certificate_expires_on_an_open_connection(tmp_path):
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"host": "10.0.0.7", "auth_file": "a"}, "set both"),
-        ({"host": "10.0.0.7", "tls_cert_file": "a", "tls_key_file": "b"}, "set both"),
+        ({"host": "10.0.0.7", "auth_file": "a"}, "set all of"),
+        ({"host": "10.0.0.7", "tls_cert_file": "a", "tls_key_file": "b"}, "set all of"),
         ({"tls_client_ca_file": "a"}, "also needs AMENDS_TLS_CERT_FILE"),
         ({"jwks": "a", "auth_file": "b", "jwt_issuer": "c"}, "also needs AMENDS_JWT_AUDIENCE"),
         ({"jwks": "http://localhost.test/keys"}, "https://"),
@@ -185,7 +185,7 @@ def test_malformed_token_is_not_quoted():
 @pytest.mark.parametrize("written", ["20200102", '"20200102"', "202001020000", "20200102000000", "1577923200"])
 def test_expiry_of_only_digits_is_a_date_or_a_unix_time(written):
     content = f'[[principal]]\nname = "ci"\nroles = "viewer"\njwt_groups = "ci"\nexpires = {written}'
-    assert AuthFile("auth.toml", content.encode()).entries[0].expires == datetime(2020, 1, 2, tzinfo=UTC)
+    assert AuthFile.parse("auth.toml", content.encode()).entries[0].expires == datetime(2020, 1, 2, tzinfo=UTC)
 
 
 def test_appending_to_an_inline_array_names_the_cause(tmp_path):

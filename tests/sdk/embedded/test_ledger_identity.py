@@ -86,7 +86,7 @@ async def test_changed_search_path_keeps_the_ledger(hosted, is_older):
         await buy(hosted.url(), name="renamed")
 
     await buy(hosted.url(path="public,extensions"))
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == ["amends_ledger"]
 
 
@@ -97,7 +97,7 @@ async def test_ledger_is_found_after_its_schema_leaves_the_path(hosted):
     await buy(hosted.url())
     with pytest.raises(EmbeddedError, match="in tenant is meant: set AMENDS_LEDGER_SCHEMA"):
         await amends.embedded(hosted.url(), services=[mail], name="mail").__aenter__()
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == ["tenant"]
 
 
@@ -119,7 +119,7 @@ async def test_ledger_that_appears_on_the_path_does_not_replace_the_used_one(hos
     async with amends.embedded(hosted.url(path="public"), services=[mail], name="mail", settings=QUICK):
         pass
     await buy(hosted.url())
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == ["amends_ledger", "public"]
 
 
@@ -193,7 +193,7 @@ async def test_set_of_another_client_does_not_hide_the_ledger(hosted, pooled, lo
         await buy(url)
         assert sql(url, SESSION_STATE) == state
 
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == [schema]
 
 
@@ -232,7 +232,7 @@ async def test_ledger_created_after_a_set_is_found_without_it(hosted, pooled):
         await buy(url)
         await buy(url)
     await buy(hosted.url())
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == ["amends_ledger"]
 
 
@@ -268,7 +268,7 @@ async def test_pooler_that_ignores_the_path_of_the_url_does_not_hide_the_ledger(
         with pytest.raises(EmbeddedError, match=r"ignores the URL's search_path.* in tenant.*AMENDS_LEDGER_SCHEMA"):
             await buy(url)
         await buy(url, ledger_schema="tenant")
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == ["tenant"]
 
 
@@ -278,7 +278,7 @@ async def test_path_that_a_pooler_ignored_creates_no_ledger_on_a_direct_connecti
         await buy(url)
     with pytest.raises(EmbeddedError, match="in amends_ledger is meant: set AMENDS_LEDGER_SCHEMA"):
         await buy(hosted.url(path="tenant"))
-    assert calls == ["default"]
+    assert len(calls) == 1
     assert hosted.ledgers() == ["amends_ledger"]
 
 
@@ -403,18 +403,9 @@ async def test_renamed_application_undoes_earlier_steps(url):
     assert calls == ["reserve old", "release old"]
 
 
-@pytest.mark.provokes("adopted-ledger-name")
-async def test_application_without_the_setting_adopts_the_name_of_its_unfinished_sagas(url, caplog):
-    async with amends.embedded(url, services=SERVICES, settings={"ledger_name": "staging"}) as client:
-        await client.start(approve, Order())
-
-    async with amends.embedded(url, services=SERVICES):
-        assert "set AMENDS_LEDGER_NAME=staging" in caplog.text
-
-
 @pytest.mark.provokes("unnamed-ledger")
 async def test_name_that_is_added_later_warns_until_the_setting_decides(url, caplog):
-    await buy(url)
+    await buy(url, ledger_name="default")  # as release 0.11.0 named a ledger
     await buy(url, "order-2", name="shop")
     assert "AMENDS_LEDGER_NAME=shop" in caplog.text
 
@@ -435,4 +426,28 @@ async def test_setting_takes_precedence_and_a_used_ledger_takes_no_name(url, mon
     await buy(url, name="shop")
     monkeypatch.delenv("AMENDS_LEDGER_NAME")
     await buy(url, "order-2", name="shop")
-    assert calls == ["staging", "default"]
+    assert calls == ["staging", "staging"]
+
+
+async def test_unnamed_ledgers_share_no_keys_and_each_keeps_its_own(tmp_path):
+    for file, saga_id in (("books", "order-1"), ("tickets", "order-1"), ("books", "order-2")):
+        await buy(f"sqlite:///{tmp_path}/{file}.db", saga_id)
+
+    books, tickets, books_again = calls
+    assert books == books_again != tickets
+
+
+async def test_workers_that_start_together_give_a_new_ledger_one_name(postgres_database):
+    await asyncio.gather(*(buy(postgres_database, f"order-{number}") for number in range(3)))
+    await buy(postgres_database, "later")
+
+    assert calls == [calls[0]] * 4
+    assert calls[0].startswith("ledger-")
+
+
+async def test_generated_name_can_be_replaced_while_the_ledger_is_idle(url):
+    await buy(url)
+    await buy(url, "order-2", ledger_name="shop")
+    await buy(url, "order-3")
+
+    assert calls[1:] == ["shop", "shop"]

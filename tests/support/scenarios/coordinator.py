@@ -93,6 +93,8 @@ async def in_process_coordinator(data: Path, **given: object) -> AsyncGenerator[
 
     stopping = asyncio.Event()
     ready = asyncio.Queue[str]()
+    if "ledger_url" not in given:
+        quick["ledger_name"] = "default"  # Tests derive keys from this name.
     serving = asyncio.create_task(serve(Settings.load(**(quick | given)), ready=ready.put_nowait, stopping=stopping))
     try:
         address = await _first(ready, serving)

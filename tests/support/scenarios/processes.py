@@ -132,6 +132,7 @@ def coordinator(data: Path, *, forked: bool = True, launcher: Sequence[str] = ()
         "AMENDS_PORT": "{port}",
         "AMENDS_SWEEP_INTERVAL_S": "0.2",
         "AMENDS_STOP_GRACE_S": "1",
+        **({} if chooses_ledger else {"AMENDS_LEDGER_NAME": "default"}),  # Tests derive keys from this name.
         **settings,
     }
     return Process([*launcher, "amends_coordinator"], environment, data / "coordinator.log", forked=forked)

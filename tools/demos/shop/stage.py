@@ -21,7 +21,7 @@ from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from tools.demos.errors import DemoFailedError
 from tools.demos.processes import Child, start_child, stop_children
 from tools.demos.shop.ledger import chosen_ledger
-from tools.demos.shop.snapshot import PARTICIPANTS
+from tools.demos.shop.snapshot import LEDGER, PARTICIPANTS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
@@ -79,6 +79,7 @@ class Stage:
         self._coordinator_starts += 1
         settings = {
             "AMENDS_LEDGER_URL": self.ledger.url,
+            "AMENDS_LEDGER_NAME": LEDGER,
             "AMENDS_PORT": str(self._port),
             "AMENDS_STOP_GRACE_S": str(STOP_GRACE_S),
             # On PostgreSQL, a replacement coordinator waits for the killed one's lease.

@@ -36,7 +36,8 @@ def serve(
         int | None, typer.Option(metavar="N", help="Run N nodes behind the port. Needs PostgreSQL (AMENDS_WORKERS).")
     ] = None,
     insecure: Annotated[
-        bool | None, typer.Option("--insecure", help="Allow a non-loopback host without TLS or authentication.")
+        bool | None,
+        typer.Option("--insecure", help="Allow a non-loopback host without full TLS or authentication."),
     ] = None,
     start_held: Annotated[
         bool | None, typer.Option("--start-held", help="Place a hold on everything first, as after a restore.")
