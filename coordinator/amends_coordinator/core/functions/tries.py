@@ -65,11 +65,11 @@ def park_uncaught(draft: Draft, name: StepName) -> bool:
 
     Past the point of no return the saga cannot roll back, and every further run would replay the same failure. Once the
     step is parked, an operator can retry or resolve it. Return False if that is unsafe, because the history has gone on
-    from the failure, or the step has run and was undone.
+    from the failure, the step has run and was undone, or its request was too large to store.
     """
     action = draft.intent(name, ACTION)
     state = state_of(draft)
-    if action is None or not draft.saga.point_of_no_return_passed:
+    if action is None or not draft.saga.point_of_no_return_passed or guards.lacks_request(action):
         return False
     plan = plan_of(draft)
     if not (guards.nothing_has_followed(plan, state, action) and guards.has_never_run(plan.by_name[name], action)):
