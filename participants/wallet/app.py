@@ -106,6 +106,15 @@ async def put_payout(
     return await outcome(saga, wait=wait)
 
 
+@app.put("/accounts/{account}/instant-payouts/{number}")
+async def put_instant_payout(
+    client: Client, account: AccountName, number: int, *, iban: Text, cents: Cents, wait: bool = True
+) -> JSONResponse:
+    payout = sagas.instant_payout(account, iban, cents)
+    saga = await client.start(payout, saga_id=f"instant-payout-{account}-{number}")
+    return await outcome(saga, wait=wait)
+
+
 @app.post("/webhooks/payouts")
 async def on_payout_event(
     client: Client, event: sagas.PayoutEvent, webhook_secret: Annotated[str, Header()]

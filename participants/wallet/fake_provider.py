@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -18,7 +19,7 @@ from wallet import settings
 DECLINED_CARD = "declined"
 BAD_IBAN = "invalid"
 CLOSED_IBAN = "closed"
-"""The provider accepts a payout to this account, and the bank declines it later."""
+"""The provider accepts a payout to this account, and the bank declines or returns it later."""
 
 
 @dataclass
@@ -26,6 +27,7 @@ class Order:
     reference: str
     iban: str
     cents: int
+    is_instant: bool
     status: str = "pending"
 
 
@@ -45,10 +47,12 @@ class FakeProvider:
                     return self._once(self._charge, request)
                 case "GET", ["charges", key] if key in self.charges:
                     return httpx.Response(200, json={"id": key})
-                case "GET", ["charges", _]:
+                case "GET", ["instant-payouts", key] if key in self.payouts:
+                    return httpx.Response(200, json={"id": key})
+                case "GET", ["charges" | "instant-payouts", _]:
                     return httpx.Response(404, json={"error": "unknown_key"})
-                case "POST", ["payouts"]:
-                    return self._once(self._order, request)
+                case "POST", ["payouts" | "instant-payouts" as kind]:
+                    return self._once(partial(self._order, is_instant=kind == "instant-payouts"), request)
                 case "POST", ["payouts", key, "cancel"]:
                     return httpx.Response(self._cancel(key))
                 case _:
@@ -59,7 +63,8 @@ class FakeProvider:
         with self._lock:
             pending = [order for order in self.payouts.values() if order.status == "pending"]
             for order in pending:
-                order.status = "declined" if order.iban == CLOSED_IBAN else "paid"
+                failure = "returned" if order.is_instant else "declined"
+                order.status = failure if order.iban == CLOSED_IBAN else "paid"
             return pending
 
     def _once(self, execute: Callable[[str, dict[str, Any]], int], request: httpx.Request) -> httpx.Response:
@@ -74,10 +79,10 @@ class FakeProvider:
         self.charges[key] = body["cents"]
         return 201
 
-    def _order(self, key: str, body: dict[str, Any]) -> int:
+    def _order(self, key: str, body: dict[str, Any], *, is_instant: bool) -> int:
         if body["iban"] == BAD_IBAN:
             return 422
-        self.payouts[key] = Order(**body)
+        self.payouts[key] = Order(**body, is_instant=is_instant)
         return 201
 
     def _cancel(self, key: str) -> int:

@@ -43,3 +43,17 @@ async def cancel_payout() -> None:
     """Cancel by key, which also stops an order that has yet to arrive."""
     key = current_step().action_key_uuid
     await send(api, "POST", f"/payouts/{key}/cancel", rejected={409: "ALREADY_PAID"})
+
+
+@service.step
+async def pay_instantly(iban: str, cents: int) -> str:
+    """Send a payment that cannot be cancelled, and return its id. The bank may still return it."""
+    order = {"iban": iban, "cents": cents, "reference": current_step().saga_id}
+    response = await send(api, "POST", "/instant-payouts", json=order, rejected={422: "BAD_IBAN"}, sealed={422})
+    return str(response.json()["id"])
+
+
+@pay_instantly.lookup
+async def find_instant_payout() -> str | None:
+    response = await send(api, "GET", f"/instant-payouts/{current_step().action_key_uuid}", gone=is_unknown_key)
+    return str(response.json()["id"])

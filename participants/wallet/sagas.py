@@ -1,11 +1,11 @@
-"""The wallet's saga functions: a transfer to another account, and a payout to a bank."""
+"""The wallet's saga functions: a transfer to another account, and two kinds of payout to a bank."""
 
 from dataclasses import dataclass
 from datetime import timedelta
 
 from amends import CompensationFailurePolicy, Rejected, Retry, RunningSaga, Service, Signal
 from wallet.accounts import credit, debit, refund
-from wallet.payments import charge, pay_out
+from wallet.payments import charge, pay_instantly, pay_out
 
 FEE_CENTS = 25
 
@@ -63,3 +63,19 @@ async def payout(saga: RunningSaga, account: str, iban: str, cents: int) -> None
             saga.logger.warning("payout %s got the unknown status %r", saga.saga_id, status)
 
     raise Rejected("the bank has not answered in time", reason="NOT_SETTLED")
+
+
+# An instant payout cannot be cancelled, so it is the pivot. If no webhook arrives, the timeout calls for an operator.
+@service.saga(timeout=timedelta(hours=2), signals=[settlement])
+async def instant_payout(saga: RunningSaga, account: str, iban: str, cents: int) -> None:
+    await saga.call(withdraw(account, cents), compensation=refund(account, cents))
+    await saga.pivot(pay_instantly(iban, cents))
+
+    while True:
+        status = (await saga.receive(settlement)).value.status
+        if status == "paid":
+            return
+        if status == "returned":  # The provider has the money back, so the customer may have their refund.
+            await saga.roll_back("the bank has returned the payout", reason="BANK_RETURNED", undone="pay_instantly")
+        if status != "pending":
+            saga.logger.warning("payout %s got the unknown status %r", saga.saga_id, status)

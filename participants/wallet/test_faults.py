@@ -16,8 +16,8 @@ from amends.testing import End, FaultMatrix, MatrixCase, Scenario, Webhook
 from wallet import accounts, payments, settings
 from wallet.accounts import Account, Entry
 from wallet.app import SERVICES, app
-from wallet.fake_provider import BAD_IBAN, DECLINED_CARD, FakeProvider
-from wallet.sagas import payout, settlement, transfer
+from wallet.fake_provider import BAD_IBAN, CLOSED_IBAN, DECLINED_CARD, FakeProvider
+from wallet.sagas import instant_payout, payout, settlement, transfer
 
 OPENING_BALANCES = {"ann": 100, "bob": 0, "cy": 0}
 
@@ -61,7 +61,8 @@ class World:
         async with accounts.sessions() as session:
             balances = {account.name: account.cents for account in await session.scalars(select(Account))}
             overdrawn = list(await session.scalars(select(Entry.account).where(Entry.balance < 0)))
-        orders = [order for order in self.provider.payouts.values() if order.status != "cancelled"]
+        self.provider.settle()  # The bank pays each order that is still open, unless its account is closed.
+        orders = [order for order in self.provider.payouts.values() if order.status == "paid"]
 
         assert not overdrawn, f"overdrawn: {overdrawn}"
         assert balances == expected, f"balances: {balances}"
@@ -98,6 +99,7 @@ async def post_event(client: SagaClient, _: World, saga_id: str, status: str) ->
 # Each event ends one `receive`. With a `Webhook` for each, the matrix notices if the handler loses either.
 PAID = [Webhook(post_event, "pending"), Webhook(post_event, "paid")]
 DECLINED = [Webhook(post_event, "pending"), Webhook(post_event, "declined")]
+RETURNED = [Webhook(post_event, "pending"), Webhook(post_event, "returned")]
 
 TRANSFER = FaultMatrix(
     transfer("ann", "bob", 60, card="valid"),
@@ -115,6 +117,21 @@ PAYOUT = FaultMatrix(
     scenarios=[
         Scenario("bad-iban", input=payout("ann", iban=BAD_IBAN, cents=60), expect=Compensated),
         Scenario("declined", signals={settlement: DECLINED}, expect=Compensated),
+    ],
+)
+
+# The function calls `roll_back` only if the bank returns the payout, so that needs a scenario.
+INSTANT_PAYOUT = FaultMatrix(
+    instant_payout("ann", iban="valid", cents=60),
+    signals={settlement: PAID},
+    world=lambda: opened(Payout("ann", 60)),
+    scenarios=[
+        Scenario(
+            "returned",
+            input=instant_payout("ann", iban=CLOSED_IBAN, cents=60),
+            signals={settlement: RETURNED},
+            expect=Compensated,
+        ),
     ],
 )
 
@@ -142,6 +159,13 @@ def test_a_transfer_moves_all_or_nothing(fault_case: MatrixCase) -> None:
 
 @pytest.mark.fault_matrix(PAYOUT, sample=True)
 def test_a_payout_is_paid_or_refunded(fault_case: MatrixCase) -> None:
+    result = fault_case.run()
+
+    assert not result.warnings
+
+
+@pytest.mark.fault_matrix(INSTANT_PAYOUT, sample=True)
+def test_an_instant_payout_is_paid_or_refunded(fault_case: MatrixCase) -> None:
     result = fault_case.run()
 
     assert not result.warnings

@@ -15,7 +15,7 @@ from tools.demos.wallet.audit import Transfer
 from wallet import accounts
 from wallet.accounts import Entry
 from wallet.app import OPENING_CENTS
-from wallet.fake_provider import FakeProvider, Server
+from wallet.fake_provider import FakeProvider, Order, Server
 from wallet.settings import WEBHOOK_SECRET
 
 WALLET = CHECKOUT / "participants" / "wallet"
@@ -91,6 +91,7 @@ async def test_workers_that_start_together_create_the_tables_once(postgres_datab
     [
         pytest.param("::test_a_transfer_moves_all_or_nothing[transfer/no-fault]", id="transfer"),
         pytest.param("::test_a_payout_is_paid_or_refunded[payout/no-fault]", id="payout"),
+        pytest.param("::test_an_instant_payout_is_paid_or_refunded[instant_payout/returned/no-fault]", id="returned"),
         pytest.param("", id="all", marks=pytest.mark.exhaustive),
     ],
 )
@@ -137,3 +138,12 @@ def test_audit_finds_a_transfer_that_was_overtaken_on_its_own_account():
     writes = [("a0", 1), ("a1", 3), ("a0", 2), ("a0", 1)]
     entries = [Entry(account=account, saga_id=f"transfer-a9-{number}") for account, number in writes]
     assert audit.out_of_order(entries) == {1}
+
+
+def test_audit_finds_a_returned_payout_that_commits_or_is_not_refunded():
+    orders = [Order("", "", audit.PAYOUT_CENTS, is_instant=True, status=status) for status in ("paid", "returned")]
+    balance = OPENING_CENTS - audit.PAYOUT_CENTS
+
+    assert audit.are_payouts_right(["committed", "BANK_RETURNED"], balance, orders)
+    assert not audit.are_payouts_right(["committed", "committed"], balance, orders)
+    assert not audit.are_payouts_right(["committed", "BANK_RETURNED"], balance - audit.PAYOUT_CENTS, orders)

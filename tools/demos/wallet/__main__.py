@@ -16,6 +16,8 @@ from tools.demos.wallet import audit
 from tools.demos.wallet.audit import Transfer
 from tools.demos.wallet.cluster import TIMEOUT_S, Cluster
 from wallet.accounts import Entry
+from wallet.fake_provider import Order
+from wallet.settings import WEBHOOK_SECRET
 
 TRANSFER_COUNT = 300
 
@@ -27,6 +29,7 @@ class Result:
     fee_count: int
     wrong_count: int
     out_of_order_count: int
+    are_payouts_right: bool
 
 
 class Customer:
@@ -37,8 +40,8 @@ class Customer:
         self._http = http
 
     def open_accounts(self) -> None:
-        for number, account in enumerate(audit.ACCOUNTS):
-            self._put(number, f"/accounts/{account}", None, until={204})
+        for number, account in enumerate([*audit.ACCOUNTS, audit.PAYOUT_ACCOUNT]):
+            self._send("PUT", number, f"/accounts/{account}", None, until={204})
 
     def start(self, number: int, transfer: Transfer) -> None:
         self._put_transfer(number, transfer, wait=False, until={202})
@@ -47,20 +50,37 @@ class Customer:
         response = self._put_transfer(number, transfer, wait=True, until={200, 409})
         return str(response.json().get("reason", "committed"))
 
+    def start_payouts(self) -> None:
+        for number, iban in enumerate(audit.PAYOUTS):
+            self._put_payout(number, iban, wait=False, until={202})
+
+    def payout_outcomes(self) -> list[str]:
+        responses = (self._put_payout(*payout, wait=True, until={200, 409}) for payout in enumerate(audit.PAYOUTS))
+        return [str(response.json().get("reason", "committed")) for response in responses]
+
+    def send_webhook(self, number: int, order: Order) -> None:
+        """Report an order's status as the provider would."""
+        event = {"id": f"event-{order.status}", "reference": order.reference, "status": order.status}
+        self._send("POST", number, "/webhooks/payouts", event, until={200})
+
+    def _put_payout(self, number: int, iban: str, *, wait: bool, until: set[int]) -> httpx.Response:
+        path = f"/accounts/{audit.PAYOUT_ACCOUNT}/instant-payouts/{number}?wait={wait}"
+        return self._send("PUT", number, path, {"iban": iban, "cents": audit.PAYOUT_CENTS}, until=until)
+
     def _put_transfer(self, number: int, transfer: Transfer, *, wait: bool, until: set[int]) -> httpx.Response:
         path = f"/accounts/{transfer.source}/transfers/{number}?wait={wait}"
         body = {"target": transfer.target, "cents": transfer.cents, "card": transfer.card}
-        return self._put(number, path, body, until=until)
+        return self._send("PUT", number, path, body, until=until)
 
-    def _put(self, number: int, path: str, body: object, *, until: set[int]) -> httpx.Response:
+    def _send(self, method: str, number: int, path: str, body: object, *, until: set[int]) -> httpx.Response:
         deadline_s = time.monotonic() + TIMEOUT_S
         while True:
-            response = self._http.put(self._cluster.url(number) + path, json=body)
+            response = self._http.request(method, self._cluster.url(number) + path, json=body)
             if response.status_code in until:
                 return response
             if response.status_code not in {202, 503} or time.monotonic() > deadline_s:
                 answer = f"{response.status_code} {response.text}"
-                raise DemoFailedError(f"PUT {path} got {answer}\n{self._cluster.log_tails()}")
+                raise DemoFailedError(f"{method} {path} got {answer}\n{self._cluster.log_tails()}")
 
 
 def start_all(transfers: Sequence[Transfer], customer: Customer, cluster: Cluster) -> None:
@@ -74,6 +94,7 @@ def start_all(transfers: Sequence[Transfer], customer: Customer, cluster: Cluste
     cluster.wait_for_stalled_node()
     start(1, 6)
     cluster.resume_provider()
+    customer.start_payouts()  # They wait for the bank until the transfers have ended.
     start(6, 150)
 
     # It is slow again, so that the kill is sure to interrupt a saga.
@@ -88,13 +109,20 @@ def start_all(transfers: Sequence[Transfer], customer: Customer, cluster: Cluste
 
 def run(transfers: Sequence[Transfer], *, with_locks: bool) -> Result:
     started_s = time.monotonic()
-    with Cluster(with_locks=with_locks) as cluster, httpx.Client(timeout=TIMEOUT_S, trust_env=False) as http:
+    with (
+        Cluster(with_locks=with_locks) as cluster,
+        httpx.Client(timeout=TIMEOUT_S, headers={"Webhook-Secret": WEBHOOK_SECRET}, trust_env=False) as http,
+    ):
         print(f"{'With' if with_locks else 'Without'} locks, on {' and '.join(cluster.node_names)}", flush=True)
         cluster.start()
         customer = Customer(cluster, http)
         customer.open_accounts()
         start_all(transfers, customer, cluster)
         outcomes = [customer.outcome(number, transfer) for number, transfer in enumerate(transfers)]
+        orders = cluster.settle_payouts(len(audit.PAYOUTS))
+        for number, order in enumerate(orders):
+            customer.send_webhook(number, order)
+        payouts = customer.payout_outcomes()
         balances, entries = cluster.read()
 
     committed = [transfer for transfer, outcome in zip(transfers, outcomes, strict=True) if outcome == "committed"]
@@ -104,7 +132,11 @@ def run(transfers: Sequence[Transfer], *, with_locks: bool) -> Result:
     print(f"  {counts}, in {time.monotonic() - started_s:.0f} s")
     print(f"  {len(wrong)} accounts were overdrawn or miscounted, and {len(overtaken)} transfers were overtaken")
     show_first_overdraft(entries)
-    return Result(outcomes, len(cluster.provider.charges), len(wrong), len(overtaken))
+
+    balance = balances[audit.PAYOUT_ACCOUNT]
+    print(f"  the instant payouts of {audit.PAYOUT_CENTS} ended as {' and '.join(payouts)}, and left {balance}")
+    are_payouts_right = audit.are_payouts_right(payouts, balance, cluster.provider.payouts.values())
+    return Result(outcomes, len(cluster.provider.charges), len(wrong), len(overtaken), are_payouts_right)
 
 
 def show_first_overdraft(entries: Sequence[Entry]) -> None:
@@ -127,6 +159,7 @@ def find_problems(planned: list[str], unlocked: Result, locked: Result) -> list[
         "transfers with locks ran out of order": locked.out_of_order_count > 0,
         "transfers with locks did not end as they would one after another": locked.outcomes != planned,
         "the provider's fees differ from the committed transfers": has_wrong_fees,
+        "the instant payouts differ from the bank's": not (unlocked.are_payouts_right and locked.are_payouts_right),
     }
     return [problem for problem, is_found in checks.items() if is_found]
 

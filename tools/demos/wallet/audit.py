@@ -1,4 +1,4 @@
-"""Plans the demo's transfers, and compares the wallet's tables with their outcomes."""
+"""Plans the demo's transfers and payouts, and compares the wallet's tables with their outcomes."""
 
 import random
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -6,9 +6,14 @@ from dataclasses import dataclass
 
 from wallet.accounts import Entry
 from wallet.app import OPENING_CENTS
-from wallet.fake_provider import DECLINED_CARD
+from wallet.fake_provider import CLOSED_IBAN, DECLINED_CARD, Order
 
 ACCOUNTS = [f"a{number}" for number in range(10)]
+PAYOUT_ACCOUNT = "seller"
+"""It takes part in no transfer."""
+PAYOUT_CENTS = 700
+PAYOUTS = {"valid": "committed", CLOSED_IBAN: "BANK_RETURNED"}
+"""The outcome of each instant payout, by its IBAN."""
 
 
 @dataclass
@@ -66,11 +71,17 @@ def wrong_accounts(
     return overdrawn | {account for account in ACCOUNTS if balances[account] != expected[account]}
 
 
+def are_payouts_right(outcomes: Sequence[str], balance: int, orders: Iterable[Order]) -> bool:
+    """Whether the returned payout has rolled back, and the account has lost exactly what the bank has paid."""
+    paid_cents = sum(order.cents for order in orders if order.status == "paid")
+    return list(outcomes) == list(PAYOUTS.values()) and OPENING_CENTS - balance == paid_cents == PAYOUT_CENTS
+
+
 def out_of_order(entries: Sequence[Entry]) -> Collection[int]:
     """Return the transfers that changed an account after a later one had. That includes every overlap."""
     latest = dict.fromkeys(ACCOUNTS, 0)
     overtaken: set[int] = set()
-    for entry in entries:
+    for entry in (entry for entry in entries if entry.account != PAYOUT_ACCOUNT):
         number = int(entry.saga_id.rpartition("-")[2])
         if number < latest[entry.account]:
             overtaken.add(number)

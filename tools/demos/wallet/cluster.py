@@ -19,7 +19,7 @@ from tools.demos.errors import DemoFailedError
 from tools.demos.processes import Child, start_child, stop_children
 from wallet import accounts, settings
 from wallet.accounts import Account, Entry
-from wallet.fake_provider import FakeProvider, Server
+from wallet.fake_provider import FakeProvider, Order, Server
 
 TIMEOUT_S = 120.0
 PROVIDER_DELAY_S = 0.02
@@ -80,6 +80,11 @@ class Cluster(ExitStack):
         """Return a node that is in the middle of a saga, whose fee the provider has decided but not answered."""
         self._wait_until(lambda: bool(self._stalled_nodes), "a request to the provider")
         return self._stalled_nodes[0]
+
+    def settle_payouts(self, count: int) -> list[Order]:
+        """Wait until the provider has this many payouts, and let the bank decide them."""
+        self._wait_until(lambda: len(self.provider.payouts) >= count, "the payouts")
+        return self.provider.settle()
 
     def kill_and_restart(self, name: str) -> None:
         self._nodes[name].kill()
