@@ -53,7 +53,7 @@ def function_notes(saga: Saga) -> Iterator[tuple[str, str]]:
         yield "cancelled", f"the function cancelled {some_of(withdrawn)}, which will not run"
     if saga.undone_steps:
         undone = some_of(saga.undone_steps)
-        yield "rolled back by the function", f"it vouches that no effect of {undone} remains, without a compensation"
+        yield "rolled back by the function", f"it vouches that the effect of {undone} is gone without a compensation"
     if saga.kept_steps:
         yield "kept", f"the function has declared that the effect of {some_of(saga.kept_steps)} may stay"
     if saga.function and saga.state == Saga.STATE_RUNNING:

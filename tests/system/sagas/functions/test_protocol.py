@@ -239,6 +239,25 @@ async def test_failed_runs_park_the_launch_until_an_operator_gives_the_output(on
         assert (await operator.wait_for_state("COMMITTED")).output == packed(OUTPUT)
 
 
+@pytest.mark.invariant("S4")
+async def test_a_rollback_past_the_pivot_must_account_for_every_effect(on_each_database):
+    definition = function()
+    definition.steps[0].action.retry.maximum_refusal_count = 5
+    rejection = {"reason": "RETURNED", "step": "pay"}
+
+    async with started(on_each_database, definition) as (operator, run):
+        await run.step("pay", "PIVOT")
+        await run.step("mail", "RETRIABLE")
+        for undone, error in ((["pay"], "leave the effect of step mail"), (["pay", "mail", "typo"], "may name only")):
+            await run.end(rejection=rejection, undone_steps=undone)
+            assert error in intent_of(await operator.saga(), "amends_run").last_error
+            await run.launched()
+        await run.end(rejection=rejection, undone_steps=["pay"], kept_steps=["mail"])
+
+        saga = await operator.wait_for_state("COMPENSATED")
+        assert (saga.undone_steps, saga.kept_steps) == (["pay"], ["mail"])
+
+
 async def test_a_terminated_function_keeps_its_signal_until_it_is_retried(on_sqlite):
     async with started(on_sqlite, function("go")) as (operator, run):
         await run.step("pay", "PIVOT")
