@@ -3,7 +3,6 @@
 The comparison makes these assumptions:
 
 * ProtoJSON has no zones and no order, so its `Timestamp` arrives in UTC and its map is sorted by key.
-* A status keeps the offset of a time, but not its zone.
 * A field of a skipped step is None, empty or the target's default.
 * A field that ProtoJSON omits is None or empty, if a released SDK could have sent those bytes or the field has no
   default.
@@ -17,7 +16,6 @@ import dataclasses
 from copy import deepcopy
 from datetime import datetime, timedelta
 from decimal import Decimal
-from functools import partial
 from typing import NamedTuple
 
 import pydantic
@@ -40,24 +38,22 @@ class Expected(NamedTuple):
     output: object = None
 
 
-def snapshot(value, *, zones=True):
+def snapshot(value):
     """Return plain data that differs if a step could tell two values apart, even if they are equal."""
-    inner = partial(snapshot, zones=zones)
     if (names := _field_names(type(value))) is not None:
-        return type(value).__name__, {name: inner(getattr(value, name)) for name in sorted(names)}
+        return type(value).__name__, {name: snapshot(getattr(value, name)) for name in sorted(names)}
     if isinstance(value, dict):
-        return type(value).__name__, [(inner(key), inner(item)) for key, item in value.items()]
+        return type(value).__name__, [(snapshot(key), snapshot(item)) for key, item in value.items()]
     if isinstance(value, list | tuple | set | frozenset):
-        items = [inner(each) for each in value]
+        items = [snapshot(each) for each in value]
         return type(value).__name__, sorted(items, key=repr) if isinstance(value, set | frozenset) else items
     if isinstance(value, pydantic.SecretStr | pydantic.SecretBytes):
         return f"{type(value).__name__}({value.get_secret_value()!r})"
     if not isinstance(value, datetime):
         return repr(value)
 
-    local = type(value).__name__, str(value.date()), value.isoformat()
     in_half_a_year = value + timedelta(weeks=26)
-    return (*local, value.fold, value.tzname(), str(value.tzinfo), in_half_a_year.isoformat()) if zones else local
+    return repr(value), str(value.date()), value.tzname(), in_half_a_year.isoformat()
 
 
 def _field_names(cls):

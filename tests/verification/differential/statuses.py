@@ -82,6 +82,6 @@ async def _compare(handle, value):
 
     world.case += 1  # A field that the reader fills from its computed default then shows as a mismatch.
     status = await handle.status(type(value))
-    got = snapshot(status.value, zones=False)
-    wanted = snapshot(value, zones=False)
+    got = snapshot(status.value)
+    wanted = snapshot(value)
     return Verdict(mismatch="" if got == wanted else f"{saga.status_json}\n   got: {got}\nwanted: {wanted}")

@@ -22,7 +22,7 @@ from amends._definition.payloads.json_checks import (
     check_value,
 )
 from amends._definition.payloads.public_json import inner_messages, map_keys
-from amends._definition.payloads.time_zones import WrittenTime
+from amends._definition.payloads.time_zones import WrittenTime, attach_zone_names
 from amends._shared.payloads.json import escaped
 from amends._shared.payloads.marks import add_marks, python_messages, values_of
 from amends._shared.payloads.reading import has_value
@@ -62,7 +62,10 @@ def from_public_json(kind: type[T], text: str) -> T:
     """Read what `public_json` has written, perhaps for another version of the class. Unknown fields are ignored."""
     message = message_class(kind)()
     descriptor = cast("Descriptor", message.DESCRIPTOR)
-    fields = proto_json(json.loads(text), descriptor)
+    value = json.loads(text)
+    if payload_form(descriptor) in (DATACLASS, MODEL) and value.__class__ is dict:
+        attach_zone_names(value)
+    fields = proto_json(value, descriptor)
     if fields.__class__ is not dict:
         check_json(fields, descriptor, "")  # The parser would take the letters of a text for unknown fields.
 

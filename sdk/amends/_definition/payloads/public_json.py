@@ -11,8 +11,7 @@ from typing import Any as Json
 from google.protobuf.json_format import MessageToDict
 
 from amends._definition.payloads import message_class, to_message
-from amends._definition.payloads.json_checks import TIMESTAMP
-from amends._definition.payloads.time_zones import local_text
+from amends._definition.payloads.time_zones import ShownTime, local_text, with_zone_names
 from amends._shared.long_steps import PROGRESS_LIMIT_BYTES
 from amends._shared.payloads.marks import marks_of
 from amends._shared.payloads.reading import has_value
@@ -25,6 +24,7 @@ from amends._shared.payloads.rules import (
     absence,
     field_rule,
     holds_sensitive,
+    is_datetime,
     payload_form,
     value_field,
 )
@@ -50,7 +50,7 @@ def public_json(value: object, what: str) -> str:
 
     message = to_message(kind, value, what)
     fields = json.loads(json.dumps(MessageToDict(message), sort_keys=True))  # A protobuf map has no stable order.
-    text = json.dumps(natural_json(fields, message), ensure_ascii=False)
+    text = json.dumps(with_zone_names(natural_json(fields, message)), ensure_ascii=False)
     size_bytes = len(text.encode())
     if size_bytes > PROGRESS_LIMIT_BYTES:
         raise DefinitionError(f"{what} has {size_bytes:,} bytes as JSON, and the limit is {PROGRESS_LIMIT_BYTES:,}")
@@ -89,15 +89,17 @@ def natural_json(value: Json, message: Json) -> Json:
 
 
 def _with_marks(value: Json, message: Json, field: FieldDescriptor, marks: FieldMarks) -> Json:
-    """Give the times in a field their offsets, and its objects their order. RFC 3339 has no place for a zone's name."""
+    """Give the times in a field their offsets and zones, and its objects their order."""
     stored = getattr(message, field.name)
-    kind = value_field(field).message_type
-    is_json = (field_rule(field) or PayloadField()).value.format == PayloadValue.FORMAT_JSON
+    rule = (field_rule(field) or PayloadField()).value
 
     def shown(element: Json, stored_element: Json, own: ValueMarks | None) -> Json:
-        if is_json:
+        if rule.format == PayloadValue.FORMAT_JSON:
             return ordered_json(element, own or ValueMarks())
-        return local_text(stored_element, own) if own and kind and kind.full_name == TIMESTAMP else element
+        if own is None or not is_datetime(field, rule):
+            return element
+        text = element if isinstance(stored_element, str) else local_text(stored_element, own)
+        return ShownTime(text, own.zone) if own.zone else text
 
     if not field.is_repeated:
         return shown(value, stored, marks.get(None))

@@ -7,6 +7,7 @@ the rules for later arithmetic.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from datetime import UTC, datetime, time, timedelta, timezone
 from typing import Any, Self
 from zoneinfo import ZoneInfo
@@ -14,6 +15,8 @@ from zoneinfo import ZoneInfo
 from amends._shared.inputs import as_rfc3339
 from amends._support.optional_classes import is_any_of
 from amends.v1.payload_marks_pb2 import ValueMarks
+
+ZONES_KEY = "@zones"
 
 _MICROSECOND = timedelta(microseconds=1)
 _ZONE_SUFFIX = re.compile(r"\[([\w/+-]{1,64})\]\Z")
@@ -87,6 +90,47 @@ class WrittenTime(str):
             value = _with_named_zone(value, _zone_named(suffix[1]))
         written.marks = zone_marks(value)
         return written
+
+
+class ShownTime(str):
+    """A time in RFC 3339, which has no place for the name of its `zone`."""
+
+    __slots__ = ("zone",)
+
+    zone: str
+
+    def __new__(cls, text: str, zone: str) -> Self:
+        shown = super().__new__(cls, text)
+        shown.zone = zone
+        return shown
+
+
+def with_zone_names(value: Any) -> Any:
+    """List the zones of the `ShownTime`s in a JSON object under `ZONES_KEY`. A lone time gets its zone as a suffix."""
+    if isinstance(value, ShownTime):
+        return f"{value}[{value.zone}]"
+    zones = {pointer: holder[key].zone for pointer, holder, key in _leaves(value) if isinstance(holder[key], ShownTime)}
+    return value | {ZONES_KEY: zones} if zones else value
+
+
+def attach_zone_names(value: Any) -> None:
+    """Give each time that `with_zone_names` has listed its zone as a suffix, which `WrittenTime` reads."""
+    zones = value.pop(ZONES_KEY, {})
+    for pointer, holder, key in _leaves(value):
+        if pointer in zones:
+            holder[key] += f"[{zones[pointer]}]"
+
+
+def _leaves(value: Any, parent: str = "") -> Iterator[tuple[str, Any, Any]]:
+    """Yield the JSON Pointer of each single value, with its list or object and its place there."""
+    if value.__class__ not in (list, dict):
+        return
+    for key in value if value.__class__ is dict else range(len(value)):
+        pointer = f"{parent}/{str(key).replace('~', '~0').replace('/', '~1')}"
+        if value[key].__class__ in (list, dict):
+            yield from _leaves(value[key], pointer)
+        else:
+            yield pointer, value, key
 
 
 def local_text(stamp: Any, marks: ValueMarks) -> str:

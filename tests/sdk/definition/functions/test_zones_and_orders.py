@@ -1,5 +1,6 @@
 """A time keeps its offset, zone and fold, and a dict its order, in each position and through each way in."""
 
+import asyncio
 import json
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
@@ -9,9 +10,20 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from amends import DefinitionError, OffsetDatetime, RunningSaga, Saga, Service, Signal, WrongMessageError
+from amends import (
+    DefinitionError,
+    OffsetDatetime,
+    RunningSaga,
+    Saga,
+    Service,
+    Signal,
+    TryLater,
+    WrongMessageError,
+    current_step,
+)
 from amends._definition.payloads import from_message, message_class, to_message
 from amends._definition.payloads.class_json import from_public_json
+from amends._definition.payloads.codec import FieldCodec
 from amends._definition.payloads.public_json import public_json
 from amends._operator.errors import CommandError
 from amends._operator.python_text import python_text
@@ -254,12 +266,76 @@ def test_marks_hold_no_key_of_a_dict():
     assert b"secret" not in detach(to_message(kind, kind({"secret": EVE, "a": EVE}))).SerializeToString()
 
 
-def test_status_keeps_the_offset_and_the_order():
-    kind = holder(dict[str, datetime])
-    text = public_json(kind({"b": FIXED, "a": PLAIN}), "the status")
+@pytest.mark.parametrize("position", POSITIONS)
+def test_status_keeps_the_value(position):
+    hint, value, _ = POSITIONS[position]
+    kind = holder(hint)
 
-    assert text == f'{{"value": {{"b": "{FIXED_JSON}", "a": "2027-01-01T00:00:00Z"}}}}'
-    assert repr(from_public_json(kind, text).value) == repr({"b": FIXED, "a": PLAIN})
+    assert repr(from_public_json(kind, public_json(kind(value), "the status")).value) == repr(value)
+
+
+def test_status_has_plain_times_for_other_languages():
+    text = public_json(Sale(EVE), "the status")
+
+    assert json.loads(text) == {"at": "2026-12-31T20:00:00-08:00", "@zones": {"/at": "America/Los_Angeles"}}
+
+
+def test_status_that_is_one_time_keeps_its_zone():
+    assert repr(from_public_json(datetime, public_json(EVE, "the status"))) == repr(EVE)
+
+
+def test_checkpoint_and_child_saga_keep_the_zone():
+    service = Service("zones.Archive", barrier=False)
+
+    @service.step(heartbeat=timedelta(seconds=10))
+    async def resume(at: datetime) -> datetime:
+        if (last := current_step().last_checkpoint(datetime)) is not None:
+            return last
+        current_step().report(checkpoint=at)
+        raise TryLater("continue in the next attempt")
+
+    @service.saga(timeout=timedelta(hours=1))
+    async def child(saga: RunningSaga, at: datetime) -> datetime:
+        return await saga.pivot(resume(at))
+
+    @service.saga(timeout=timedelta(hours=2))
+    async def parent(saga: RunningSaga, at: datetime) -> datetime:
+        return await saga.pivot(child(at))
+
+    async def scenario():
+        async with Rehearsal({"archive": [service]}) as rehearsal:
+            return (await rehearsal.run(parent(EVE))).output
+
+    assert repr(run(scenario)) == repr(EVE)
+
+
+def test_history_without_zones_and_orders_replays(monkeypatch):
+    service = Service("zones.Books", barrier=False)
+    seen = []
+
+    @service.step
+    async def book(times: dict[str, datetime]) -> None:
+        seen.append(times)
+
+    @service.saga(timeout=timedelta(hours=3))
+    async def close(saga: RunningSaga, at: datetime) -> datetime:
+        await saga.pivot(book({"b": EVE, "a": at}))
+        await saga.sleep("upgrade", timedelta(hours=1))
+        return at
+
+    async def scenario():
+        async with Rehearsal({"books": [service]}) as rehearsal:
+            with monkeypatch.context() as release_0_11:
+                release_0_11.setattr(FieldCodec, "value_marks", lambda *_, **__: [])
+                handle = await rehearsal.client.start(close(FIXED), saga_id="year")
+                await asyncio.sleep(60)
+
+            await rehearsal.restart("books")
+            await rehearsal.client.start(close(FIXED), saga_id="year")
+            return await handle.result()
+
+    assert repr(run(scenario)) == repr(FIXED.astimezone(UTC))
+    assert repr(seen) == repr([{"a": FIXED.astimezone(UTC), "b": EVE.astimezone(UTC)}])
 
 
 def test_operator_sees_the_local_time_and_its_zone():
