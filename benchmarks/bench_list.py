@@ -32,6 +32,7 @@ PAGES = {
     "overview_30d": "/?period=30d",
     "sagas": "/sagas",
     "sagas_running": "/sagas?state=running",
+    "sagas_failed": "/sagas?state=failed&ended_since=1d",
     "sagas_filtered": "/sagas?state=compensated&definition=order&label=tenant=t7&since=7d",
     "dead_letters": "/dead-letters",
     **{name: f"/{name}" for name in ("holds", "definitions", "participants", "nodes", "audit")},

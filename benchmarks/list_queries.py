@@ -19,6 +19,7 @@ BY_SERVICE = "everything"
 """The participant that serves the other definitions' service."""
 
 FAILED = Saga.STATE_COMPENSATION_FAILED
+ROLLBACKS = (Saga.STATE_COMPENSATING, Saga.STATE_COMPENSATED, FAILED)
 ENDED = (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED)
 
 
@@ -62,6 +63,10 @@ def singles(now: datetime, newest_order: str) -> dict[str, Query]:
         "updated_within": Query(
             earliest_update_time=ago(now, days=12, minutes=2), latest_update_time=ago(now, days=12)
         ),
+        "ended_since": Query(earliest_end_time=ago(now, minutes=5)),
+        "ended_until": Query(latest_end_time=ago(now, days=25)),
+        "ended_on_a_day": Query(earliest_end_time=ago(now, days=13), latest_end_time=ago(now, days=12)),
+        "any_failure": Query(states=ROLLBACKS),
         "stalled": Query(stalled_for=Duration(seconds=3_600)),
         "stalled_without_waits": Query(stalled_for=Duration(seconds=3_600), without_waits=True),
     }
@@ -84,6 +89,7 @@ def combined(name: str, alone: Query, now: datetime) -> Iterator[tuple[str, Quer
 def hard(now: datetime) -> dict[str, Query]:
     """Combinations for which a poor query plan scans many sagas."""
     wide = Query(earliest_update_time=ago(now, days=20), latest_update_time=ago(now, days=10))
+    day = Query(earliest_end_time=ago(now, days=13), latest_end_time=ago(now, days=12))
     return {
         "old_definition_and_label_of_all": Query(definition_name="legacy", labels={"env": "production"}),
         "definition_and_label_of_some": Query(definition_name="payment", labels={"tenant": "t7"}),
@@ -96,6 +102,12 @@ def hard(now: datetime) -> dict[str, Query]:
         "updated_wide_rare": _and(Query(definition_name="rare"), wide),
         "updated_since_of_tenant": Query(labels={"tenant": "t7"}, earliest_update_time=ago(now, hours=1)),
         "updated_since_of_old": Query(definition_name="legacy", earliest_update_time=ago(now, days=5)),
+        "ended_in_failure_on_a_day": _and(Query(definition_name="order", states=ROLLBACKS), day),
+        "ended_on_a_day_rare": _and(Query(definition_name="rare"), day),
+        "ended_on_a_day_of_tenant": _and(Query(labels={"tenant": "t7"}), day),
+        "ended_in_a_past_minute": Query(
+            earliest_end_time=ago(now, days=12, minutes=1), latest_end_time=ago(now, days=12)
+        ),
         "chosen_and_compensated": Query(participant="bank-a", states=[Saga.STATE_COMPENSATED]),
         "everything_at_once": _and(
             Query(definition_name="order", labels={"env": "production", "tenant": "t7"}, states=ENDED, unproven=True),

@@ -125,6 +125,7 @@ ROWS = (
     ),
     ("Characters in a saga id", f"{longest_id:,}", ""),
     ("Labels", f"{metadata.LABEL_COUNT_LIMIT:,}, with values of {metadata.LABEL_VALUE_LIMIT:,} characters", ""),
+    ("Further labels that a function sets", f"{metadata.LABEL_COUNT_LIMIT:,}", "`set_label` raises `DefinitionError`"),
     ("Metadata", f"{metadata.METADATA_COUNT_LIMIT:,} headers, {size(metadata.METADATA_LIMIT_BYTES)} in all", ""),
     (
         "`baggage` and `tracestate`",

@@ -13,7 +13,7 @@ import grpc
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.duration_pb2 import Duration
 
-from amends._client.filters import SAGA_FILTERS, Kind, option_name
+from amends._client.filters import SAGA_FILTERS, Kind, option_name, states_named
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
 from amends._shared.formats import cut, parse_enum, some_of
@@ -46,7 +46,8 @@ def _set_filter(request: ListSagasRequest, name: str, value: Any, now: datetime)
     field, kind, *_ = SAGA_FILTERS[name]
     option = option_name(name)
     if name == "state":
-        request.states.extend(read_enums(option, Saga.State.DESCRIPTOR, value))
+        names = (state for text in _split(value) for state in states_named(text))
+        request.states.extend(read_enums(option, Saga.State.DESCRIPTOR, names))
     elif name == "label":
         request.labels.update(read_labels(value))
     elif name == "lock":
@@ -125,7 +126,11 @@ def read_enum(option: str, kind: EnumDescriptor, text: str) -> Any:
 
 def read_enums(option: str, kind: EnumDescriptor, texts: Iterable[str]) -> list[Any]:
     """Parse the values of an option that can be repeated or separated by commas."""
-    return [read_enum(option, kind, name) for text in texts for name in text.strip(", ").split(",")]
+    return [read_enum(option, kind, name) for name in _split(texts)]
+
+
+def _split(texts: Iterable[str]) -> list[str]:
+    return [name for text in texts for name in text.strip(", ").split(",")]
 
 
 def read_labels(pairs: Iterable[str]) -> dict[str, str]:

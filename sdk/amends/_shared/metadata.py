@@ -12,6 +12,7 @@ SAGA_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._~-]{0,127}")
 LABEL_KEY = re.compile(r"[a-z][a-z0-9_.-]{0,62}")
 LABEL_COUNT_LIMIT = 16
 LABEL_VALUE_LIMIT = 256
+_LABEL_VALUE = re.compile(f"[^\0\ud800-\udfff]{{0,{LABEL_VALUE_LIMIT}}}")
 
 METADATA_COUNT_LIMIT = 16
 METADATA_LIMIT_BYTES = 2048
@@ -31,6 +32,15 @@ _CREDENTIAL = re.compile(
     r"\b(auth|authenticated|authentication|authorization"
     r"|api-?key|cert|cookie|credentials?|jwt|oidc|password|secret|token)\b"
 )
+
+
+def label_problem(key: object, value: object) -> str:
+    """Describe what is wrong with a label, without quoting its value, or return ""."""
+    is_key = isinstance(key, str) and LABEL_KEY.fullmatch(key)
+    if is_key and isinstance(value, str) and _LABEL_VALUE.fullmatch(value):
+        return ""
+    rule = f"must match {LABEL_KEY.pattern} and have a value of at most {LABEL_VALUE_LIMIT} non-NUL characters"
+    return f"key {str(key)[:64]!r} {rule}, as a str"
 
 
 def metadata_problems(metadata: Mapping[str, str]) -> Iterator[str]:

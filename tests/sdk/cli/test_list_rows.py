@@ -66,6 +66,7 @@ def test_docs_example_matches_output() -> None:
     undoing = stuck_saga()
     undoing.succeeded_step_count = 3
     undoing.compensations_owed = 1
+    undoing.failure.message = "no carrier for Mars"
     lines = [line.plain for line in saga_rows([running, undoing, committed_saga()], terminal("utf-8"))]
     assert "\n".join(lines) in (CHECKOUT / "docs" / "guides" / "inspecting.md").read_text("utf-8")
 
@@ -74,8 +75,8 @@ def test_docs_example_matches_output() -> None:
     ("width", "titles"),
     [
         (200, "SAGA DEFINITION STATE PROGRESS STARTED DURATION"),
-        (125, "SAGA DEFINITION STATE PROGRESS DURATION"),
-        (100, "SAGA STATE PROGRESS"),
+        (137, "SAGA DEFINITION STATE PROGRESS DURATION"),
+        (112, "SAGA STATE PROGRESS"),
         (80, "SAGA STATE"),
         (20, "SAGA STATE"),
     ],
@@ -87,12 +88,13 @@ def test_narrow_terminal_keeps_the_attention_note(width: int, titles: str) -> No
     saga.state = Saga.STATE_COMPENSATION_FAILED
     head, line = (each.plain for each in saga_rows([saga], terminal("utf-8"), width=width))
     assert " ".join(head.split()) == titles
-    assert line.endswith("attention required")
-    assert len(line) <= max(width, 77)
+    assert "attention required, NO_CARRIER" in line
+    assert len(line) <= max(width, 89)
 
 
 def test_single_line_omits_empty_cells() -> None:
     assert saga_line(stuck_saga(), PIPE).plain == (
-        "order-1043  order  COMPENSATING  2 to undo  2026-11-30 00:53:20Z  attention required"
+        "order-1043  order  COMPENSATING  2 to undo  2026-11-30 00:53:20Z"
+        "  attention required, NO_CARRIER: no carrier for [bold]Mars"
     )
     assert saga_line(committed_saga(), PIPE).plain == "order-1042  order  COMMITTED  2026-11-30 00:53:20Z  1.42 s"

@@ -56,6 +56,20 @@ async def test_operator_finds_a_failed_saga_and_retries_it(page, site):
     assert site.vault.undone == ["s1"]
 
 
+async def test_failed_tab_lists_every_rollback_with_its_cause(page, site):
+    await site.fail("s1")
+    await site.commit_unproven("u1")
+    handle = await site.sagas.start(waiting, Note(["a"]), saga_id="w1")
+    await handle.abort(MARKUP)
+
+    await sign_in(page, site, "operator", "/sagas")
+    await follow(page, "Failed")
+
+    await expect(page.get_by_role("heading", name="2 sagas match")).to_be_visible()
+    await expect(page.get_by_role("row", name="w1")).to_contain_text(f"ABORTED{MARKUP}")
+    await shows_markup_as_text(page)
+
+
 async def test_only_an_operator_marks_an_unproven_saga_as_checked(page, site):
     await site.commit_unproven("u1")
     await site.commit_unproven("u2")

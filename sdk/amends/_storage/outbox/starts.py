@@ -14,7 +14,7 @@ from amends._client.start_requests import StoredStart, saga_and_input, start_req
 from amends._definition.options import check_identifier
 from amends._definition.saga import Saga, has_locks
 from amends._shared.definitions.locks import lock_values
-from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
+from amends._shared.metadata import LABEL_COUNT_LIMIT, SAGA_ID, label_problem, metadata_problems
 from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
 from amends._storage.outbox.publishers import AsyncPublisher
 from amends._storage.outbox.rows import Row, new_row
@@ -60,9 +60,8 @@ def _validate(request: StartSagaRequest) -> None:
     if len(request.labels) > LABEL_COUNT_LIMIT:
         raise invalid_argument("labels", f"has more than {LABEL_COUNT_LIMIT} entries")
     for key, value in request.labels.items():
-        if not LABEL_KEY.fullmatch(key) or len(value) > LABEL_VALUE_LIMIT or "\0" in value:
-            rule = f"must match {LABEL_KEY.pattern} and have a value of at most {LABEL_VALUE_LIMIT} non-NUL characters"
-            raise invalid_argument("labels", f"key {key!r} {rule}")
+        if problem := label_problem(key, value):
+            raise invalid_argument("labels", problem)
     if problems := "; ".join(metadata_problems(request.metadata)):
         raise invalid_argument("metadata", problems)
 

@@ -102,6 +102,14 @@ ALONE: dict[str, tuple[SagaFilter, Test]] = {
         SagaFilter(updated=Span(earliest=after(500), latest=after(560))),
         lambda each, _: after(500) <= each.updated_time <= after(560),
     ),
+    "ended since": (
+        SagaFilter(ended=Span(earliest=after(600))),
+        lambda each, _: each.ended_time is not None and each.ended_time >= after(600),
+    ),
+    "ended until": (
+        SagaFilter(ended=Span(latest=after(600))),
+        lambda each, _: each.ended_time is not None and each.ended_time <= after(600),
+    ),
     "stalled": (
         SagaFilter(stalled_since=after(500)),
         lambda each, _: (not each.state.ended or each.due_time is not None) and each.progress_time <= after(500),

@@ -9,7 +9,7 @@
 * `half-a-block`: a step of an undone savepoint kept its effect until the function's next effect, or until the commit.
 * `wrong-exception`: `try_call` reported a fault as a rejection, or a rejection as a fault.
 * `wrong-answer`: a question got another's answer or two different ones, or was denied a reply that is stored.
-* `wrong-stamp`: `now()` is outside its bounds, two steps got the same `uuid()`, or the last status is wrong.
+* `wrong-stamp`: `now()` is outside its bounds, two steps got the same `uuid()`, or the last status or label is wrong.
 * `wrong-order`: a compensation or an `on_compensated` step ran too early.
 * `wrong-outcome`: the output is wrong, or a rollback has no cause. A crash, a bug or an edit is never one.
 * `fault-ignored`: a function with a fault committed, although nobody had fixed it or supplied its output.
@@ -282,6 +282,8 @@ class _SagaOracle:
         has_returned = self._is_committed and "resolve_launch" not in self._record.events
         if has_returned and not is_edited and self._saga.status not in self._reference.statuses:
             yield "wrong-stamp", f"its status is {self._saga.status!r}, not one of {sorted(self._reference.statuses)}"
+        if self._saga.status and self._saga.labels.get("stamp") != self._saga.status:
+            yield "wrong-stamp", f"its labels {dict(self._saga.labels)} lack its status {self._saga.status!r}"
         if self._is_committed and self._saga.status_json:
             yield "wrong-stamp", f"it has committed, but still shows the typed status {self._saga.status_json}"
 

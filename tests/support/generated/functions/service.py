@@ -304,6 +304,7 @@ class _Awaitable:
         self.uuid = saga.uuid
         self.patched = saga.patched
         self.set_status = saga.set_status
+        self.set_label = saga.set_label
 
     def savepoint(self):
         return _AwaitableSavepoint(self._saga.savepoint())
@@ -370,6 +371,7 @@ class Interpreter:
 
         if call.form == "stamp":
             self._saga.set_status(Result(self._value) if has_typed_status(name) else name)
+            self._saga.set_label("stamp", "Result" if has_typed_status(name) else name)
             if not self._saga.patched(name):  # Every run has this line, so each must get True.
                 task.value += 1
             task.uuid = str(self._saga.uuid())
