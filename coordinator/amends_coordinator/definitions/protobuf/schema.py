@@ -19,7 +19,13 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from amends.v1 import annotations_pb2, dead_letter_notice_pb2
 from amends_coordinator.definitions.errors import DescriptorError, did_you_mean, listing, nearest, quote
-from amends_coordinator.definitions.protobuf.descriptors import add_file, canonical_file, closure, symbols_of
+from amends_coordinator.definitions.protobuf.descriptors import (
+    add_file,
+    canonical_file,
+    closure,
+    reachable_types,
+    symbols_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,6 +74,7 @@ class Schema:
         self.pool = DescriptorPool()
         self._loaded: dict[str, None] = {}
         self._messages: dict[str, Descriptor] = {}
+        self._unchecked_text: dict[str, bool] = {}
         for files in sets:
             for file in files.file:
                 self._index(file)
@@ -118,6 +125,13 @@ class Schema:
             return self.pool.FindServiceByName(full_name)
         except KeyError as error:
             raise DescriptorError(f"{quote(full_name)} is not a service") from error
+
+    def may_hold_invalid_text(self, message: Descriptor) -> bool:
+        """Whether a string of a type can parse although it is not UTF-8. Only proto3 always checks that."""
+        if message.full_name not in self._unchecked_text:
+            syntaxes = {self._files[inner.file.name].syntax for inner in reachable_types(message)}
+            self._unchecked_text[message.full_name] = syntaxes != {"proto3"}
+        return self._unchecked_text[message.full_name]
 
     def used_files(self) -> FileDescriptorSet:
         """Return the files loaded so far, in canonical form and dependency order."""

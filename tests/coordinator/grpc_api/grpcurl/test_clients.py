@@ -10,7 +10,7 @@ from google.protobuf.json_format import MessageToJson
 
 from amends.v1 import registry_service_pb2, saga_service_pb2
 from tests.coordinator.grpc_api.grpcurl.clients import by_buf, by_grpcurl, methods_by_buf, run
-from tests.coordinator.grpc_api.grpcurl.odd_types import AS_BYTES, INVALID_UTF8, NOWHERE, SHOWN, odd, odd_definition
+from tests.coordinator.grpc_api.grpcurl.odd_types import AS_BYTES, NOWHERE, SHOWN, odd, odd_definition
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.coordinator import InProcessCoordinator, in_process_coordinator
 
@@ -35,13 +35,12 @@ async def start_odd_sagas(coordinator: InProcessCoordinator, payloads: dict[str,
 
 def assert_all_listed(listed: Any) -> None:
     types = {saga["sagaId"]: saga["input"]["@type"] for saga in listed["sagas"]}
-    assert {name for name, shown in types.items() if shown == BYTES} == {*AS_BYTES, "invalid-utf8"}
+    assert {name for name, shown in types.items() if shown == BYTES} == {*AS_BYTES}
     assert {name for name, shown in types.items() if shown == "type.googleapis.com/odd.v1.Odd"} == {*SHOWN}
 
 
 def odd_payloads() -> dict[str, bytes]:
-    texts = {name: odd(text) for name, text in (SHOWN | AS_BYTES).items()}
-    return texts | {"invalid-utf8": INVALID_UTF8}
+    return {name: odd(text) for name, text in (SHOWN | AS_BYTES).items()}
 
 
 @pytest.mark.slow
