@@ -150,11 +150,11 @@ class _Comparison:
 def _renumbered(
     ours: DescriptorProto | EnumDescriptorProto, theirs: DescriptorProto | EnumDescriptorProto
 ) -> Iterator[str]:
-    """Report names whose number changed, unless the old number was retired: reserved, or kept under a new name."""
+    """Report names whose number changed, unless the old number was retired: reserved, or renamed and deprecated."""
     here = _numbers_by_name(ours)
     there = _numbers_by_name(theirs)
-    only_here = {here[name] for name in here.keys() - there.keys()}
-    only_there = {there[name] for name in there.keys() - here.keys()}
+    only_here = {here[name] for name in _deprecated_names(ours) - there.keys()}
+    only_there = {there[name] for name in _deprecated_names(theirs) - here.keys()}
     used_on_both = set(here.values()) & set(there.values())
     for name, number in here.items():
         their_number = there.get(name, number)
@@ -169,6 +169,11 @@ def _renumbered(
 def _numbers_by_name(parent: DescriptorProto | EnumDescriptorProto) -> dict[str, int]:
     members = parent.field if isinstance(parent, DescriptorProto) else parent.value
     return {member.name: member.number for member in members}
+
+
+def _deprecated_names(parent: DescriptorProto | EnumDescriptorProto) -> set[str]:
+    members = parent.field if isinstance(parent, DescriptorProto) else parent.value
+    return {member.name for member in members if member.options.deprecated}
 
 
 def _type_text(field: Field) -> str:

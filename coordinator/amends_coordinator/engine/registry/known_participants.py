@@ -10,7 +10,9 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.protobuf.compatibility import Symbols, incompatibilities, participant_symbols
+from amends_coordinator.definitions.protobuf.descriptors import readable_files
 from amends_coordinator.definitions.protobuf.reach import used_by_calls
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.engine.registry.announcements import Announced, StaticParticipant, barrier_methods
 from amends_coordinator.engine.registry.connections import connection_from_bytes
 from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
@@ -18,7 +20,6 @@ from amends_coordinator.ports.ledger import InstanceRow, ParticipantRow
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from amends_coordinator.definitions.protobuf.schema import Schema
     from amends_coordinator.ports.connections import StaticConnection
 
 STATIC_ID = "static"
@@ -44,6 +45,7 @@ class KnownParticipants:
         self._schemas: dict[str, FileDescriptorSet] = {}
         self._symbols: dict[str, Symbols] = {}
         self.compare_participants = cache(self._compare_participants)
+        self.types = cache(self._types)
         self.compare_calls = lru_cache(CACHED_CALLS)(self._compare_calls)
         self._barrier_methods: dict[str, frozenset[str]] = {}
         self.generation = 0
@@ -74,6 +76,10 @@ class KnownParticipants:
         if name not in self._symbols:
             self._symbols[name] = participant_symbols(self._schemas[name])
         return self._symbols[name]
+
+    def _types(self, name: str) -> Schema:
+        """Return the types of a known participant's latest registration."""
+        return Schema(readable_files(self._schemas[name]))
 
     def _compare_participants(self, name: str, other: str) -> dict[str, str]:
         """Return each symbol of a known participant that is incompatible with another's, and the reason."""
@@ -151,6 +157,7 @@ class KnownParticipants:
             self._symbols.pop(participant.name, None)
             self.compare_participants.cache_clear()
             self.compare_calls.cache_clear()
+            self.types.cache_clear()
         self._participants[participant.name] = participant
         if connection is not None:
             instance = _static_instance(participant.name, connection)

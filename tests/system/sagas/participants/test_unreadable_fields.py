@@ -23,19 +23,20 @@ from tests.support.scenarios.coordinator import InProcessCoordinator, in_process
 from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.scenario, pytest.mark.slow]
-logs_incompatible_types = pytest.mark.provokes("incompatible-types")
 
 PROTO = """
 package till;
 message Payment { string card = 1; %s amount = 2; }
-message Receipt {}
+message Receipt { %s balance = 1; }
 service Till { rpc Charge(Payment) returns (Receipt); }
 """
 
 
 @cache
-def files(amount_type):
-    return compile_protos(till=PROTO % amount_type)
+def files(types):
+    """`types` is the type of the amount, and after a space that of the balance if it is not `int64`."""
+    amount_type, _, balance_type = types.partition(" ")
+    return compile_protos(till=PROTO % (amount_type, balance_type or "int64"))
 
 
 @cache
@@ -54,7 +55,8 @@ class Site:
     async def serve(self, amount_type):
         async def charge(request, context):
             self.charged.append((amount_type, request.amount))
-            return b""
+            receipt_class = message_class(Schema(files(amount_type)).message("till.Receipt"))
+            return receipt_class(balance=int(request.amount)).SerializeToString()
 
         handler = grpc.unary_unary_rpc_method_handler(charge, payment_class(amount_type).FromString)
         server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("till.Till", {"Charge": handler})])
@@ -64,7 +66,7 @@ class Site:
         return address
 
     async def deploy(self, amount_type, **fields):
-        instance = ParticipantInstance(instance_id=amount_type, address=await self.serve(amount_type))
+        instance = ParticipantInstance(instance_id=amount_type.replace(" ", "-"), address=await self.serve(amount_type))
         await self.register(amount_type, instance=instance, **fields)
 
     async def register(self, amount_type, **fields):
@@ -109,7 +111,7 @@ def sdk_fields(request):
     return request.param
 
 
-@logs_incompatible_types
+@pytest.mark.provokes("incompatible-types")
 async def test_call_waits_until_an_instance_can_read_its_amount(site, sdk_fields):
     await site.deploy("int64", **sdk_fields)
     assert await site.commits(await site.start("int64", 7))
@@ -125,7 +127,6 @@ async def test_call_waits_until_an_instance_can_read_its_amount(site, sdk_fields
     assert site.charged == [("int64", 7), ("double", 25)]
 
 
-@logs_incompatible_types
 async def test_rolling_deployment_sends_each_call_to_an_instance_that_can_read_it(site, sdk_fields):
     await site.deploy("int64", **sdk_fields)
     await site.deploy("double", **sdk_fields)
@@ -141,12 +142,12 @@ async def test_negative_amount_waits_for_an_instance_with_a_signed_field(site, s
     await site.deploy("uint64", **sdk_fields)
     assert await site.commits(await site.start("int32", 7))
 
-    saga_id = await site.start("int32", -25)
-    assert "takes no negative number in the field till.Payment.amount" in await site.first_error(saga_id)
-    await site.deploy("int32", **sdk_fields)
+    saga_id = await site.start("int64", -25)
+    assert "cannot hold this value of the field till.Payment.amount" in await site.first_error(saga_id)
+    await site.deploy("int64", **sdk_fields)
 
     assert await site.commits(saga_id)
-    assert site.charged == [("uint64", 7), ("int32", -25)]
+    assert site.charged == [("uint64", 7), ("int64", -25)]
 
 
 async def test_amount_that_32_bits_would_truncate_waits_for_a_widened_instance(site, sdk_fields):
@@ -154,23 +155,59 @@ async def test_amount_that_32_bits_would_truncate_waits_for_a_widened_instance(s
     assert await site.commits(await site.start("int64", 7))
 
     saga_id = await site.start("int64", 5_000_000_000)
-    assert "has only 32 bits for the field till.Payment.amount" in await site.first_error(saga_id)
+    assert "cannot hold this value of the field till.Payment.amount" in await site.first_error(saga_id)
     await site.deploy("int64", **sdk_fields)
 
     assert await site.commits(saga_id)
     assert site.charged == [("int32", 7), ("int64", 5_000_000_000)]
 
 
-@logs_incompatible_types
 async def test_call_that_leaves_the_field_unset_is_sent(site, sdk_fields):
     await site.deploy("int64", **sdk_fields)
 
     assert await site.commits(await site.start("double", 0))
 
 
-@logs_incompatible_types
-async def test_static_participant_with_a_stale_registration_gets_the_call(site):
-    await site.register("int64", connection=StaticConnection(target=await site.serve("double")))
+async def test_call_waits_until_the_saga_can_read_the_response(site):
+    await site.deploy("int64 double")
 
-    assert await site.commits(await site.start("double", 25))
-    assert site.charged == [("double", 25)]
+    saga_id = await site.start("int64", 25)
+    assert "has another type for the field till.Receipt.balance" in await site.first_error(saga_id)
+    await site.deploy("int64")
+
+    assert await site.commits(saga_id)
+    assert site.charged == [("int64", 25)]
+
+
+async def test_response_that_32_bits_would_truncate_is_an_unknown_outcome(site):
+    await site.deploy("int64 int64")
+    assert await site.commits(await site.start("int64 int32", 7))
+
+    saga_id = await site.start("int64 int32", 5_000_000_000)
+
+    assert "don't fit it" in await site.first_error(saga_id)
+
+
+@pytest.mark.parametrize(("registered", "called", "amount"), [("int64", "double", 25), ("uint64", "int64", -25)])
+async def test_call_waits_until_a_static_participant_is_registered_again(site, registered, called, amount):
+    connection = StaticConnection(target=await site.serve(called))
+    await site.register(registered, connection=connection)
+
+    saga_id = await site.start(called, amount)
+    assert "the field till.Payment.amount" in await site.first_error(saga_id)
+    assert site.charged == []
+    await site.register(called, connection=connection)
+
+    assert await site.commits(saga_id)
+    assert site.charged == [(called, amount)]
+
+
+@pytest.mark.parametrize(("code", "is_sent"), [("incompatible-types:Charge", True), ("incompatible-types", False)])
+async def test_difference_can_be_accepted_only_for_a_named_method(site, accept_warnings, code, is_sent):
+    accept_warnings(code)
+    await site.deploy("int64")
+
+    error = await site.first_error(await site.start("uint64", 2**64 - 1))
+
+    assert ("cannot hold" not in error) == is_sent
+    assert site.charged == [("int64", -1)] * is_sent

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
-from structlog.testing import capture_logs
 
 from amends.v1.registry_service_pb2 import ParticipantInstance, RegisterParticipantRequest, StaticConnection
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -144,14 +143,9 @@ async def test_each_saga_is_checked_by_its_own_types_even_after_the_worker_has_s
     assert site.received == ["SetQuota"]
 
 
-@pytest.mark.provokes("incompatible-types")
-async def test_step_with_a_copy_that_nobody_has_registered_is_sent_with_a_notice(site):
-    """Such a step works if it never sets the field."""
+async def test_step_with_a_copy_that_nobody_has_registered_is_sent_if_it_leaves_the_field_unset(site):
     await add_vendor(site)
 
-    with capture_logs() as logged:
-        saga = await run_step(site, "SetQuota")
+    saga = await run_step(site, "SetQuota")
 
-    (problem,) = (line["problem"] for line in logged if "problem" in line)
     assert saga.state == Saga.STATE_COMMITTED
-    assert "in vendor.Quota, field 1 is 'string' here and 'int32' there" in problem
