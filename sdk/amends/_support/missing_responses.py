@@ -3,25 +3,23 @@
 Every test of a missing response is false, whatever the field's default is. So only a negated condition can be true by
 accident. It is the step's only condition, and says nothing about whether the other step ran.
 
-Registration accepts these definitions, because some users mean them. `amends check` and rehearsals warn.
+The SDK and the CLI refuse these conditions. The coordinator cannot, because `missing_ok` is not part of a definition.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.catalogue.entries.definitions import MISSING_RESPONSE
 from amends._shared.definitions.child_sagas import child_calls
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
-    from amends._shared.catalogue.kinds import WarningText
     from amends.v1.saga_definition_pb2 import SagaDefinition, Step
 
 
-def condition_warnings(definition: SagaDefinition, missing_ok: Container[str]) -> Iterator[tuple[str, WarningText]]:
-    """Yield the path and the text of each warning about a valid definition and the children that it contains.
+def unintended_conditions(definition: SagaDefinition, missing_ok: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yield the path and the problem of each such condition in a valid definition and the children that it contains.
 
     `missing_ok` names the steps whose condition is intended, each as "saga.step".
     """
@@ -35,13 +33,14 @@ def condition_warnings(definition: SagaDefinition, missing_ok: Container[str]) -
             tests_field = bool(when.step_response.path)
             name = f"{definition.name}.{step.name}"
 
-            cause = absences[source] if tests_field else skips.get(when.timed_out)
+            cause = absences.get(source) if tests_field else skips.get(when.timed_out)
             if when.negated and cause and name not in missing_ok:
-                yield f"{group}[{index}].when", MISSING_RESPONSE(name, source=source, cause=cause)
+                problem = f"step {name} also runs if {source} {cause}, because a negated test of no response is true"
+                yield f"{group}[{index}].when", f"{problem}; test a positive field of {source}'s response"
 
             # `is_set(step.response)` skips nothing if that step always responds.
             needs_only_response = when.present and source and not (tests_field or when.negated)
-            always_runs = not step.HasField("when") or (needs_only_response and not absences[source])
+            always_runs = not step.HasField("when") or (needs_only_response and not absences.get(source))
             skips[step.name] = "" if always_runs else "is skipped by its when="
             absences[step.name] = skips[step.name] or _why_unanswered(step)
 
@@ -50,7 +49,7 @@ def condition_warnings(definition: SagaDefinition, missing_ok: Container[str]) -
         absences = skips.copy()
 
     for path, call in child_calls(definition):
-        for place, text in condition_warnings(call.saga, missing_ok):
+        for place, text in unintended_conditions(call.saga, missing_ok):
             yield f"{path}.saga.{place}", text
 
 

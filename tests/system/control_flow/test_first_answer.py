@@ -128,7 +128,7 @@ async def test_skipped_wait_has_not_timed_out(rehearsal):
     saga = Saga("s", input=Order)
     review = saga.wait_for("review", Decision, timeout=MINUTE, on_timeout="continue", when=saga.input.rush)
     saga.step("late", work(Job("late")), when=review.timed_out)
-    saga.step("other", work(Job("other")), when=not_(review.timed_out))
+    saga.step("other", work(Job("other")), when=not_(review.timed_out, missing_ok=True))
     await rehearsal.run(saga, Order())
     assert log.done == ["other"]
 

@@ -1,4 +1,4 @@
-"""`amends check` and rehearsals warn of a condition that is true because the step that it reads has no response."""
+"""The SDK and the CLI refuse a condition that is true only because the step that it reads has no response."""
 
 import json
 import sys
@@ -8,9 +8,8 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 from typer.testing import CliRunner
 
-from amends import Saga, is_one_of, is_set, not_
+from amends import DefinitionError, Saga, is_one_of, is_set, not_
 from amends.cli.app import app
-from amends_coordinator.definitions.validation.registration import resolve
 from tests.system.control_flow.workshop import Decision, Job, Order, echo, log, progress, with_workshop, work
 
 SECOND = timedelta(seconds=1)
@@ -102,61 +101,68 @@ def build(add_source, condition, **options):
     return saga
 
 
-@pytest.mark.provokes("missing-response")
 @pytest.mark.parametrize("case", UNINTENDED)
-@with_workshop
-async def test_step_that_runs_for_lack_of_a_response_gets_a_warning(rehearsal, case):
+def test_step_that_would_run_for_lack_of_a_response_is_refused(case):
     add_source, condition, cause = UNINTENDED[case]
 
-    await rehearsal.run(build(add_source, condition), Order())
-
-    assert "reader" in log.done
-    (warning,) = rehearsal.warnings
-    assert warning.startswith(f"step s.reader also runs if source {cause}")
+    with pytest.raises(DefinitionError, match=rf"step s\.reader also runs if source {cause}.*missing_ok=True"):
+        build(add_source, condition).definition()
 
 
 @pytest.mark.parametrize("case", UNINTENDED)
 @with_workshop
-async def test_missing_ok_removes_the_warning_and_keeps_the_version(rehearsal, case):
+async def test_missing_ok_lets_the_step_run(rehearsal, case):
     add_source, condition, _ = UNINTENDED[case]
-    saga = build(add_source, condition, missing_ok=True)
 
-    await rehearsal.run(saga, Order())
+    await rehearsal.run(build(add_source, condition, missing_ok=True), Order())
 
     assert "reader" in log.done
-    assert rehearsal.warnings == []
-    assert resolve(saga.definition()).version == resolve(build(add_source, condition).definition()).version
+
+
+def test_missing_ok_is_not_part_of_the_definition():
+    assert build(plain, unnamed, missing_ok=True).definition() == build(plain, unnamed).definition()
 
 
 @pytest.mark.parametrize("case", SAFE)
 @with_workshop
-async def test_safe_condition_gets_no_warning(rehearsal, case):
+async def test_safe_condition_is_accepted(rehearsal, case):
     await rehearsal.run(build(*SAFE[case]), Order())
 
     assert rehearsal.warnings == []
     assert ("reader" in log.done) == case.startswith("asks")
 
 
-@with_workshop
-async def test_on_compensated_step_may_find_any_forward_step_without_a_response(rehearsal):
+def notices(*refused):
+    """Return a saga whose `on_compensated` steps have `missing_ok`, except for these."""
     saga = Saga("s", input=Order)
     saga.step("first", work(Job("refuse")))
     review = saga.wait_for("review", Decision, timeout=SECOND, on_timeout="continue")
     source = plain(saga)
-    notice = saga.on_compensated("notice", work(Job("notice")), when=unnamed(source))
-    saga.on_compensated("in_time", work(Job("in time")), when=not_(review.timed_out))
+    notice = saga.on_compensated(
+        "notice", work(Job("notice")), when=unnamed(source, missing_ok="notice" not in refused)
+    )
+    in_time = not_(review.timed_out, missing_ok="in_time" not in refused)
+    saga.on_compensated("in_time", work(Job("in time")), when=in_time)
     always = saga.on_compensated("always", work(Job("always")))
     saga.on_compensated("safe", work(Job("safe")), when=unnamed(always))
-    saga.on_compensated("second", work(Job("second")), when=unnamed(notice))
+    saga.on_compensated("second", work(Job("second")), when=unnamed(notice, missing_ok="second" not in refused))
+    return saga
 
-    await rehearsal.run(saga, Order())
+
+@with_workshop
+async def test_on_compensated_step_may_find_any_forward_step_without_a_response(rehearsal):
+    causes = {
+        "notice": "source has not run before the rollback",
+        "in_time": "review has not run before the rollback",
+        "second": "notice is skipped by its when=",
+    }
+    for step, cause in causes.items():
+        with pytest.raises(DefinitionError, match=f"{step} also runs if {cause}"):
+            notices(step).definition()
+
+    await rehearsal.run(notices(), Order())
 
     assert log.done == ["notice", "in time", "always"]
-    assert [warning.partition(",")[0] for warning in rehearsal.warnings] == [
-        "step s.notice also runs if source has not run before the rollback",
-        "step s.in_time also runs if review has not run before the rollback",
-        "step s.second also runs if notice is skipped by its when=",
-    ]
 
 
 CHARGES = """
@@ -177,33 +183,35 @@ parent.read_only("second", charges()(parent.input))
 
 
 def check(*arguments):
-    """Return the exit code of a strict check, and the paths of its warnings."""
-    result = CliRunner().invoke(app, ["check", "--strict", "--json", *map(str, arguments)], catch_exceptions=False)
+    """Return the exit code of a check, and its faults."""
+    result = CliRunner().invoke(app, ["check", "--json", *map(str, arguments)], catch_exceptions=False)
     (checked,) = json.loads(result.stdout)["definitions"]
-    return result.exit_code, [warning["path"] for warning in checked["warnings"]]
+    return result.exit_code, [
+        (fault["path"], fault["description"].partition(" also")[0]) for fault in checked["faults"]
+    ]
 
 
 @pytest.mark.parametrize("missing_ok", [False, True])
-def test_check_warns_once_of_a_child(tmp_path, monkeypatch, missing_ok):
+def test_check_names_the_step_of_a_child_once(tmp_path, monkeypatch, missing_ok):
     monkeypatch.setattr(sys, "path", [*sys.path])
     module = tmp_path / "charges.py"
     module.write_text(CHARGES.format(missing_ok=missing_ok))
 
-    assert check(module) == ((0, []) if missing_ok else (1, ["steps[1].action.saga.steps[2].when"]))
+    assert check(module) == ((0, []) if missing_ok else (1, [("", "step charges.try3")]))
 
 
-def test_check_takes_an_option_or_an_accepted_code_for_json(tmp_path, monkeypatch):
+def test_json_definition_needs_an_option(tmp_path):
     saga = Saga("s", input=Order)
     source = expiring_wait(saga)
-    saga.read_only("reader", echo(saga.input), when=unnamed(source))
+    saga.read_only("reader", echo(saga.input), when=unnamed(source, missing_ok=True))
     file = tmp_path / "s.json"
     file.write_text(MessageToJson(saga.definition()))
 
-    assert check(file) == (1, ["steps[1].when"])
-    assert check(file, "--missing-ok", "s.source") == (1, ["steps[1].when"])
+    assert check(file) == (1, [("steps[1].when", "step s.reader")])
+    assert check(file, "--missing-ok", "s.source") == check(file)
     assert check(file, "--missing-ok", "s.reader") == (0, [])
 
-    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", "missing-response:source")
-    assert check(file) == (1, ["steps[1].when"])
-    monkeypatch.setenv("AMENDS_ACCEPT_WARNINGS", '"missing-response:reader"')  # An env file may keep the quotes.
-    assert check(file) == (0, [])
+    ledger = f"sqlite:///{tmp_path}/sagas.db"
+    applied = CliRunner().invoke(app, ["definition", "apply", str(file), "--coordinator", ledger])
+    assert applied.exit_code == 1
+    assert "--missing-ok" in applied.stdout

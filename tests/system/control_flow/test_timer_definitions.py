@@ -110,7 +110,7 @@ OVERRUNS = {
     "wait": lambda saga: asked(saga, timedelta(hours=1)),
     "wait after a sleep": lambda saga: (saga.sleep("a", LONG), asked(saga, LONG)),
     "sleep after a timeout": after_reply(LONG, lambda reply: reply.timed_out),
-    "sleep without an answer": after_reply(LONG, lambda reply: not_(is_set(reply.response.accepted))),
+    "sleep without an answer": after_reply(LONG, lambda reply: not_(is_set(reply.response.accepted), missing_ok=True)),
     "many choices": many_choices,
 }
 
@@ -167,7 +167,7 @@ def test_protobuf_message_without_a_oneof_has_its_optional_fields_as_answers():
     [
         ("by", lambda _: None, "reply may time out"),
         ("by", lambda reply: reply.timed_out, "reply may time out"),
-        ("by", lambda reply: not_(is_set(reply.response.declined)), "reply may time out"),
+        ("by", lambda reply: not_(is_set(reply.response.declined), missing_ok=True), "reply may time out"),
         ("accepted", lambda reply: is_set(reply.response), "reply may get another answer"),
         ("accepted", lambda reply: is_set(reply.response.declined), r"when=is_set\(reply.response.accepted\)"),
         ("by", lambda reply: is_set(reply.response), ""),

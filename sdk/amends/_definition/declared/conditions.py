@@ -90,16 +90,16 @@ def is_one_of(field: T, *values: T) -> Condition:
 def not_(condition: bool | Condition, *, missing_ok: bool = False) -> Condition:
     """Negate a bool field or a condition.
 
-    Every test of a step without a response is false, so its negation is true. `amends check` and rehearsals warn of a
-    `when=` that is true for that reason alone. A step may have no response if it has a `when=`, is best-effort,
+    Every test of a step without a response is false, so its negation is true. A saga raises `DefinitionError` if a
+    `when=` could be true for that reason alone. A step may have no response if it has a `when=`, is best-effort,
     continues on its timeout, or is a fan-out. For an `on_compensated` step, so may every step before the rollback.
-    `not_(wait.timed_out)` is true if the wait did not run. `not_(is_set(step.response))` gets no warning. Nor does a
+    `not_(wait.timed_out)` is true if the wait did not run. `not_(is_set(step.response))` is allowed. So is a test of a
     step that lacks a response only if an operator resolves it as `DID_NOT_HAPPEN`.
 
     Args:
         condition: What to negate.
-        missing_ok: The step is meant to run without that response too. This only removes the warning. It is not part
-            of the definition, whose version stays the same.
+        missing_ok: The step is meant to run without that response too. It is not part of the definition, whose version
+            stays the same.
     """
     original = condition_of(condition, "not_")
     return replace(original, negated=not original.negated, missing_ok=missing_ok)

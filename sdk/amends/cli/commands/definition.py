@@ -16,10 +16,9 @@ from amends._operator.errors import USAGE, CommandError
 from amends._operator.payloads import dump_json
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.definitions import UNBUILT_CHILD_INPUT
-from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
 from amends._shared.extras import require_extra
 from amends._shared.formats import LONGEST_NAME, cut, instant
-from amends.cli.commands.check import Targets, checked_definition, checked_together
+from amends.cli.commands.check import MissingOk, Targets, checked_together
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, definition_json, described_types
 from amends.cli.commands.targets import candidates
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url
@@ -44,10 +43,13 @@ def apply(
     proto: Protos = None,
     include: Includes = None,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
+    *,
+    missing_ok: MissingOk = None,
 ) -> None:
     """Register definitions and make them the default versions. If one is invalid, none is registered."""
     require_extra("coordinator")
-    results = checked_together(list(candidates(targets, described_types(descriptors, proto, include))), coordinator)
+    given = list(candidates(targets, described_types(descriptors, proto, include)))
+    results = checked_together(given, coordinator, missing_ok or ())
     invalid = [checked for checked in results if checked.faults]
     if invalid:
         print_report(invalid, console())
@@ -173,9 +175,6 @@ def get(
     from amends_coordinator.definitions.explain import explain
 
     source = "the ledger" if is_ledger_url(coordinator) else coordinator
-    if definition.name.startswith(DEAD_LETTER_PREFIX):
-        # Validation refuses this name, which only a coordinator may give.
-        checked = Checked(source=source, name=definition.name, definition=definition, explanation=explain(definition))
-    else:
-        checked = checked_definition(definition, source)
+    # A stored definition is not validated again, because today's rules may refuse it.
+    checked = Checked(source=source, name=definition.name, definition=definition, explanation=explain(definition))
     print_report([checked], console())
