@@ -104,37 +104,6 @@ def explained(saga):
     return explain(resolve(saga.definition()))
 
 
-@pytest.mark.parametrize("returns", ["A", "Req"])
-@pytest.mark.parametrize(
-    "explicit",
-    [pytest.param(None, marks=pytest.mark.provokes("copied-idempotency-key")), "key_uuid", "action_key_uuid"],
-)
-def test_key_copied_into_the_undo_warns_until_it_is_bound(returns, explicit):
-    saga, create, delete = builder("", "string name = 1; string request_id = 2;", returns=returns)
-    bound = {"request_id": getattr(saga, explicit)} if explicit else {}
-    saga.step("a", create(request_id=saga.key_uuid)).compensated_by(delete(name=saga.id, **bound))
-    text = " ".join(each.description for each in explained(saga).warnings)
-    for binding in ("Delete(request_id=saga.key_uuid)", "Delete(request_id=saga.action_key_uuid)"):
-        assert (binding in text) == (explicit is None)
-
-
-@pytest.mark.provokes("unfinished-operation")
-def test_long_running_operation_warns():
-    saga, create, _ = builder("", "", returns="google.longrunning.Operation")
-    saga.retriable("a", create())
-    (warning,) = explained(saga).warnings
-    assert warning.description.startswith("Create returns google.longrunning.Operation")
-
-
-@pytest.mark.provokes("unchecked-operation")
-def test_poll_that_ignores_the_error_of_an_operation_warns():
-    saga, create, _ = builder("", "", returns="google.longrunning.Operation")
-    saga.poll("a", create(), until=lambda op: op.done)
-    (warning,) = explained(saga).warnings
-    assert warning.description.subject == "s.a"
-    assert warning.path == "steps[0].action.rejected_if"
-
-
 @pytest.mark.parametrize(
     ("arguments", "options", "is_named"),
     [

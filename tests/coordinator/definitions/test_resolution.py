@@ -112,6 +112,7 @@ def test_explicit_bindings_override_names() -> None:
     call.request.literals.value = b"\x2a\x04card"
     call.request.bindings.add(target="guest").default_value.SetInParent()
     call.request.bindings.add(target="reason", input="guest")
+    call.request.bindings.add(target="nights", step_request=pb.StepField(step="book", path="nights"))
 
     resolved = registered(written).steps[0].compensation
     assert bindings(resolved) == {

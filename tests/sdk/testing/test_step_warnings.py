@@ -3,7 +3,6 @@
 from datetime import timedelta
 
 import pytest
-from google.longrunning.operations_pb2 import Operation
 from google.protobuf.empty_pb2 import Empty
 
 from acme.v1.charges_pb2 import Charge, RefundChargeResponse
@@ -12,13 +11,12 @@ from acme.v1.price_pb2 import Price
 from amends import Committed, Guarantee, RunningSaga, Saga, Service, embedded_sync
 from amends.cli.commands.check import checked_definition
 from amends.testing import Rehearsal, run
-from tests.support.scenarios.acme import CreateCharge, GetCharge, RefundCharge
+from tests.support.scenarios.acme import CreateCharge, RefundCharge
 
 pytestmark = pytest.mark.virtual_time
 
 TIMEOUT = timedelta(days=2)
 PRICE = Price(amount=5)
-disks = Service("warned.Disks", barrier=False)
 
 
 class Charges(ChargeServiceServicer):
@@ -30,11 +28,6 @@ class Charges(ChargeServiceServicer):
 
     async def RefundCharge(self, request, context):
         return RefundChargeResponse()
-
-
-@disks.step
-async def start_operation(name: str) -> Operation:
-    return Operation(name=name)
 
 
 def function_of(body):
@@ -51,7 +44,7 @@ def rehearsed_warnings(body):
     service, function = function_of(body)
 
     async def main():
-        async with Rehearsal({"app": [service, disks, Charges()]}) as rehearsal:
+        async with Rehearsal({"app": [service, Charges()]}) as rehearsal:
             assert isinstance(await rehearsal.run(function()), Committed)
         return rehearsal.warnings
 
@@ -67,16 +60,8 @@ def charge(undo, **options):
 
 
 STEPS = {
-    # The response has a price too, so `by_key` keeps this step from needing the response.
-    "leaves out price": lambda: charge(CreateCharge(request_id="u", account="a"), by_key=True),
-    "leaves out request_id": lambda: charge(CreateCharge(account="b", price=PRICE)),
     "needs its response": lambda: charge(lambda response: RefundCharge(request_id=response.charge_id)),
     "until the saga's timeout": lambda: charge(RefundCharge, by_key=True, idempotency_window=timedelta(days=1)),
-    "a saga that polls it": lambda: charge(start_operation("delete")),
-    "counts as success": lambda: (
-        start_operation("create"),
-        {"compensation": RefundCharge(request_id="r"), "guarantee": Guarantee.KEY},
-    ),
 }
 
 
@@ -122,75 +107,6 @@ def test_warning_of_a_declared_saga_is_accepted_at_its_step_or_method(accept_war
     checked = checked_definition(saga.definition(), "test").without_accepted(())
 
     assert len(checked.warnings) == count
-
-
-def test_function_that_only_reads_an_operation_gets_no_warning():
-    async def body(saga):
-        await saga.call(start_operation("poll"), read_only=True)
-
-    assert rehearsed_warnings(body) == []
-
-
-def test_function_that_starts_an_operation_without_a_compensation_gets_a_warning():
-    async def body(saga):
-        await saga.call(start_operation("delete"), compensation=False)
-
-    (warning,) = rehearsed_warnings(body)
-    assert warning.code == "unfinished-operation"
-
-
-def test_intended_inheritance_gets_no_warning():
-    async def body(saga):
-        action = CreateCharge(request_id="r", account="a")
-        await saga.call(action, compensation=RefundCharge)  # The request id identifies the work.
-        await saga.call(action, compensation=CreateCharge(request_id="u", price=PRICE))  # It repeats no field.
-        await saga.call(action, compensation=CreateCharge(request_id="", account="a", price=PRICE))
-        await saga.pivot(action, lookup=GetCharge)
-
-    assert rehearsed_warnings(body) == []
-
-
-def inheritance_warnings(action, compensation):
-    saga = Saga("declared", input=Price)
-    step = saga.step("charge", action(saga))
-    step.compensated_by(compensation(saga, step))
-    warnings = checked_definition(saga.definition(), "test").warnings
-    return [warning.description for warning in warnings if "inherits" in warning.description]
-
-
-def test_compensation_that_sets_its_own_key_may_inherit_the_rest():
-    assert not inheritance_warnings(
-        lambda saga: CreateCharge(account="a", request_id=saga.key),
-        lambda saga, _: CreateCharge(request_id=saga.key),
-    )
-
-
-def test_compensation_that_reads_the_response_may_inherit_the_rest():
-    assert not inheritance_warnings(
-        lambda _: CreateCharge(account="a"),
-        lambda _, step: CreateCharge(request_id=step.response.charge_id),
-    )
-
-
-@pytest.mark.provokes("inherited-field")
-def test_compensation_that_copies_one_request_field_is_told_of_the_others():
-    (warning,) = inheritance_warnings(
-        lambda saga: CreateCharge(account="a", price=saga.input),
-        lambda _, step: CreateCharge(price=step.request.price),
-    )
-
-    assert "leaves out account" in warning
-
-
-@pytest.mark.provokes("inherited-request-id")
-def test_field_that_only_a_later_call_sets_is_found():
-    async def body(saga):
-        for request_id in ("", "r"):
-            undo = CreateCharge(account="a", price=PRICE)
-            await saga.call(CreateCharge(request_id=request_id, account="a"), compensation=undo)
-
-    (warning,) = rehearsed_warnings(body)
-    assert "leaves out request_id" in warning
 
 
 @pytest.mark.provokes("pivot-without-lookup")

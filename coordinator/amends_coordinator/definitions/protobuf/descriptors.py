@@ -99,7 +99,7 @@ def file_digest(file: FileDescriptorProto) -> str:
 
 def set_digest(files: FileDescriptorSet) -> str:
     """Return a digest of a descriptor set's exact content."""
-    return hashlib.sha256(files.SerializeToString(deterministic=True)).hexdigest()
+    return hashlib.sha256(files.SerializePartialToString(deterministic=True)).hexdigest()
 
 
 def closure(names: Iterable[str], files: Mapping[str, FileDescriptorProto], *, skip: Container[str] = ()) -> list[str]:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from threading import Lock
 from typing import TYPE_CHECKING
 
+from cachetools import LRUCache, cached
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
+from amends_coordinator.definitions.protobuf.descriptors import set_digest
 from amends_coordinator.definitions.protobuf.fields import is_map
 from amends_coordinator.definitions.validation.step_order import MAX_STEPS
 
@@ -26,23 +31,31 @@ def require_step_count(steps: int, on_compensated: int = 0) -> None:
 def has_too_many_entries(message: Message) -> bool:
     """Count the entries of a definition or descriptor set. Each list is counted before it is read."""
     # Every entry takes at least one byte, so a small message needs no count.
-    if message.ByteSize() <= MAX_ENTRIES:
-        return False
+    return message.ByteSize() > MAX_ENTRIES and _entry_count(message) > MAX_ENTRIES
 
+
+def _entry_count(message: Message) -> int:
+    """Return the number of entries, or the first count that is above the limit."""
     count = 0
     pending = [message]
     while pending:
         for field, value in pending.pop().ListFields():
             if field.is_repeated:
                 count += len(value)
-                if count > MAX_ENTRIES:
-                    return True
+            elif isinstance(value, FileDescriptorSet):
+                count += _descriptor_entry_count(value)
+            if count > MAX_ENTRIES:
+                return count
 
             # protoc's source info has dozens of entries for each field, so counting it would refuse valid files.
             if (
                 field.message_type is not None
                 and not is_map(field)
-                and field.name not in ("options", "source_code_info")
+                and field.name not in ("descriptors", "options", "source_code_info")
             ):
                 pending.extend(value if field.is_repeated else [value])
-    return False
+    return count
+
+
+# Each saga function and each added step of a service brings the same descriptors.
+_descriptor_entry_count = cached(LRUCache[str, int](32), key=set_digest, lock=Lock())(_entry_count)

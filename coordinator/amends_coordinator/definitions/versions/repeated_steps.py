@@ -39,7 +39,7 @@ class StepComparer:
 
         key = descriptors, requested.shape()
         if key not in self._templates:
-            resolved = requested.template(FileDescriptorSet.FromString(descriptors), ())
+            resolved = requested.template(FileDescriptorSet.FromString(descriptors), (), is_recorded=True)
             self._templates[key] = self._catalog.compiled(as_stored(resolved))
 
         (asked,) = requested.instantiate(self._templates[key])

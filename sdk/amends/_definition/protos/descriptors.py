@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from difflib import get_close_matches
+from functools import lru_cache
 from typing import TYPE_CHECKING, cast
 
 from google.protobuf import descriptor_pb2
@@ -26,6 +27,17 @@ def descriptor_of(message_type: type[Message]) -> Descriptor:
 
 def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescriptorSet:
     """Return the files and their transitive imports in a deterministic dependency order."""
+    return descriptor_pb2.FileDescriptorSet.FromString(serialized_set(files))
+
+
+def serialized_set(files: Iterable[FileDescriptor]) -> bytes:
+    """Serialize `descriptor_set(files)`. The steps of one service share the result, because it imports their types."""
+    roots = frozenset(files)
+    return _serialized_set(roots.difference(*(file.dependencies for file in roots)))
+
+
+@lru_cache(maxsize=256)
+def _serialized_set(files: frozenset[FileDescriptor]) -> bytes:
     ordered: dict[str, FileDescriptor] = {}
     first_by_name: dict[str, FileDescriptor] = {}
     for file in sorted(files, key=lambda file: file.name):
@@ -40,7 +52,7 @@ def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescri
     collected = descriptor_pb2.FileDescriptorSet()
     for file in ordered.values():
         collected.file.add().MergeFromString(file.serialized_pb)
-    return collected
+    return collected.SerializeToString(deterministic=True)
 
 
 def _add(file: FileDescriptor, ordered: dict[str, FileDescriptor]) -> None:

@@ -29,7 +29,7 @@ def patient() -> Saga[ScenarioInput, None]:
     """Build a step with a long timeout whose compensation needs the action's response."""
     saga = Saga("patient", input=ScenarioInput)
     step = saga.step("a", Do(name="a"), timeout=LONG, retry=QUICK)
-    step.compensated_by(Undo(effect_id=step.response.effect_id), retry=QUICK)
+    step.compensated_by(Undo(effect_id=step.response.effect_id, name=step.response.name), retry=QUICK)
     return saga
 
 
