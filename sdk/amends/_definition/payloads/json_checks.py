@@ -36,7 +36,7 @@ DURATION = "google.protobuf.Duration"
 STRING_TYPES = (TIMESTAMP, DURATION, "google.protobuf.FieldMask")
 ANY = "google.protobuf.Any"
 MAX_FLOAT32 = Decimal("3.4028236e38")
-_DOUBLE = cast("FieldDescriptor", DoubleValue.DESCRIPTOR.fields_by_name["value"])
+_DOUBLE = DoubleValue.DESCRIPTOR.fields_by_name["value"]
 
 
 class WrittenFloat(float):

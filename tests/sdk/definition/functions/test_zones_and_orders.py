@@ -312,6 +312,8 @@ def test_checkpoint_and_child_saga_keep_the_zone():
 def test_history_without_zones_and_orders_replays(monkeypatch):
     service = Service("zones.Books", barrier=False)
     seen = []
+    runs = []
+    booked = asyncio.Event()
 
     @service.step
     async def book(times: dict[str, datetime]) -> None:
@@ -320,6 +322,8 @@ def test_history_without_zones_and_orders_replays(monkeypatch):
     @service.saga(timeout=timedelta(hours=3))
     async def close(saga: RunningSaga, at: datetime) -> datetime:
         await saga.pivot(book({"b": EVE, "a": at}))
+        runs.append(at)
+        booked.set()
         await saga.sleep("upgrade", timedelta(hours=1))
         return at
 
@@ -328,13 +332,14 @@ def test_history_without_zones_and_orders_replays(monkeypatch):
             with monkeypatch.context() as release_0_11:
                 release_0_11.setattr(FieldCodec, "value_marks", lambda *_, **__: [])
                 handle = await rehearsal.client.start(close(FIXED), saga_id="year")
-                await asyncio.sleep(60)
+                await booked.wait()
 
             await rehearsal.restart("books")
             await rehearsal.client.start(close(FIXED), saga_id="year")
             return await handle.result()
 
     assert repr(run(scenario)) == repr(FIXED.astimezone(UTC))
+    assert len(runs) > 1
     assert repr(seen) == repr([{"a": FIXED.astimezone(UTC), "b": EVE.astimezone(UTC)}])
 
 
