@@ -159,7 +159,7 @@ class StaticConnection(_message.Message):
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Metadata sent with every call, at most 16 entries. Keys are lower case. They must not start with "amends-", "grpc-"
         or "idempotency-", end in "-bin", or be a header that HTTP or the coordinator sets. Values are printable ASCII, at
-        most 1,024 characters. They are stored unencrypted in the ledger: use `token_file` for secrets.
+        most 1,024 characters. The ledger stores them, so prefer `token_file` for a secret.
         """
 
     @_builtins.property

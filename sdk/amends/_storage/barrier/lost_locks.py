@@ -10,9 +10,10 @@ import logging
 import time
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from amends._shared import headers
+from amends._support.optional_classes import is_any_of
 
 if TYPE_CHECKING:
     from amends.participant.context import StepContext
@@ -51,6 +52,8 @@ def note_loss(step: StepContext, conflict: str, error: BaseException | None) -> 
         return
 
     losses.is_logged = True
+    if is_any_of(error, "sqlalchemy.exc.StatementError"):
+        cast("Any", error).hide_parameters = True  # They may be sensitive.
     log.warning(
         "the call with key %s has lost to other transactions for %.0f s, last with %s. If no retry succeeds, check for "
         "these mistakes. The saga's caller waits for it inside a transaction, as under Django's ATOMIC_REQUESTS: "

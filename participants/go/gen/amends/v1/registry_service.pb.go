@@ -137,7 +137,7 @@ type StaticConnection struct {
 	Tls *TlsOptions `protobuf:"bytes,2,opt,name=tls,proto3" json:"tls,omitempty"`
 	// Metadata sent with every call, at most 16 entries. Keys are lower case. They must not start with "amends-", "grpc-"
 	// or "idempotency-", end in "-bin", or be a header that HTTP or the coordinator sets. Values are printable ASCII, at
-	// most 1,024 characters. They are stored unencrypted in the ledger: use `token_file` for secrets.
+	// most 1,024 characters. The ledger stores them, so prefer `token_file` for a secret.
 	Headers map[string]string `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Name of a file in the coordinator's `secrets_dir`. Its content is sent as "authorization: Bearer …" with every call
 	// and reloaded when it changes. Requires `tls` and excludes an "authorization" header. Optional.
