@@ -134,6 +134,28 @@ async def test_function_catches_the_failure_and_replays_it(files, serve, size):
     assert files.calls == [("store", 1)]
 
 
+async def test_step_with_an_oversized_result_is_repeated_once_and_then_compensated(files, serve):
+    @files.service.step
+    async def render() -> str:
+        files.calls.append("render")
+        return "x" * 2 * MIB
+
+    @render.compensate
+    async def discard() -> None:
+        files.calls.append("discard")
+
+    @files.saga
+    async def upload(saga: RunningSaga) -> None:
+        await saga.call(render())
+
+    node = await serve()
+    end = await node.client.run(upload(), wait_timeout=BOUND)
+
+    assert isinstance(end, Compensated)
+    assert "AMENDS_PAYLOAD_LIMIT_BYTES" in end.failure.message
+    assert files.calls == ["render", "render", "discard"]
+
+
 async def test_step_that_exceeds_the_size_of_its_saga_fails(files, serve):
     @files.saga
     async def upload(saga: RunningSaga) -> None:
