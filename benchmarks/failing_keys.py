@@ -49,7 +49,13 @@ def fill(engine: Engine, row_count: int, failing_count: int) -> None:
     numbers = text(" UNION ALL ".join(f"SELECT {n} AS n" for n in range(ROOT_OF_MOST_ROWS))).columns(n=Integer)
     high, low = numbers.subquery("high"), numbers.subquery("low")
     number = high.c.n * ROOT_OF_MOST_ROWS + low.c.n
-    constants = {"topic": "t", "type_name": "", "content_type": "a/b", "payload": bytes(200), "headers": {}}
+    constants: dict[str, Any] = {
+        "topic": "t",
+        "type_name": "",
+        "content_type": "a/b",
+        "payload": bytes(200),
+        "headers": {},
+    }
     columns: dict[str, Any] = {
         "id": number + 1,
         "event_id": cast(number, String),
