@@ -123,6 +123,37 @@ def test_a_failure_undoes_only_its_own_part(tmp_path):
         assert dict(totals.all()) == {"bakery": -500, "paid out": 500, "driver": -200, "wagon": 1}
 """
 
+TEST_LATE_FAILURES = """
+from late_failures import bank_event, bounce, pay_seller
+from payouts import accounts
+from sqlalchemy import text
+
+from amends.testing import Rehearsal, run
+from store import open_database, sessions, store
+
+
+def test_a_seller_gets_a_failed_or_bounced_payout_back(tmp_path, capsys):
+    open_database(tmp_path / "store.db")
+
+    async def main():
+        async with Rehearsal({"store": [store, accounts]}) as rehearsal:
+            failed = await rehearsal.client.start(pay_seller("bakery", 500))
+            await failed.signal(bank_event, "failed", event_id="event-1")
+            await rehearsal.settled(failed.saga_id)
+            assert (await failed.wait()).reason == "BANK_FAILED"
+
+            settled = await rehearsal.client.start(pay_seller("bakery", 300))
+            await settled.signal(bank_event, "settled", event_id="event-2")
+            await settled.result()
+            for _ in range(2):
+                await (await rehearsal.client.start(bounce("bakery", 300), saga_id="bounce-event-3")).result()
+
+    run(main)
+    assert capsys.readouterr().out.count("Your payout has failed.") == 1
+    with sessions() as session:
+        assert session.scalar(text("SELECT sum(amount) FROM entry WHERE account = 'bakery'")) == 0
+"""
+
 POLL_FOR_DAYS = """
 import asyncio
 from datetime import timedelta
@@ -224,8 +255,9 @@ def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
     terminal.write("test_rentals.py", TEST_RENTALS)
     terminal.write("test_invoices.py", TEST_INVOICES)
     terminal.write("test_savepoints.py", TEST_SAVEPOINTS)
+    terminal.write("test_late_failures.py", TEST_LATE_FAILURES)
 
-    assert "4 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
+    assert "5 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
 
 
 def test_polling_inside_one_step_lasts_for_days(terminal):

@@ -19,7 +19,7 @@ def test_examples_type_check(terminal):
 
     terminal.copy(*guides("saga-functions", "function-waits", "function-failures", "schedules"), DOCS / "index.md")
     terminal.run("mypy --strict place_order.py two_ways.py reports.py subscription.py approvals.py rentals.py")
-    terminal.run("mypy --strict invoices.py backorders.py car_rental.py blocking.py")
+    terminal.run("mypy --strict invoices.py backorders.py car_rental.py late_failures.py blocking.py")
 
     terminal.copy(*guides("retries", "running-sagas", "recipes"))
     terminal.run("mypy --strict payment.py buy*.py worker.py cancel_order.py progress.py try_again.py")
