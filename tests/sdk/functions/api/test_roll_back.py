@@ -82,7 +82,7 @@ async def test_late_failure_ends_compensated_with_its_reason(shop):
         "transfer",
         "the bank has returned it",
     )
-    assert not (end.unproven or saga.given_up or saga.point_of_no_return_passed)
+    assert not any((end.unproven, saga.given_up, saga.point_of_no_return_passed))
     assert saga.point_of_no_return_step == "transfer"
     assert saga.undone_steps == listed.undone_steps == ["transfer"]
     assert shop.log == [*UNDONE, "sorry"]
@@ -293,6 +293,20 @@ async def test_dropped_call_fails_the_run(shop):
         await returned(saga)
 
     assert await shop.fault(after_transfer(shop, rest)) == "dropped-call"
+
+
+@on_virtual_time
+@pytest.mark.parametrize("style", ["gather", "task"])
+async def test_call_that_starts_together_with_it_fails_the_run(shop, style):
+    async def rest(saga):
+        recall = saga.call("recall", shop.do("recall"), compensation=False)
+        if style == "gather":
+            await asyncio.gather(recall, returned(saga))
+        task = asyncio.create_task(recall)
+        await returned(saga)
+        await task
+
+    assert "step 'recall' would never run" in (await shop.dead_letter(after_transfer(shop, rest))).last_error
 
 
 @on_virtual_time

@@ -44,11 +44,12 @@ class Rejecting(NamedTuple):
 
 
 class RollingBack(NamedTuple):
-    """The function has called `roll_back` at this line. `undone` has the names of the steps in the history."""
+    """The function has called `roll_back` at `line`, when it had seen `seen_count` outcomes."""
 
     failure: Failure
     undone: list[str]
     line: str
+    seen_count: int
 
 
 Ending: TypeAlias = "EndRunRequest | Rejecting | RollingBack | BaseException | None"

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from amends._definition.declared.steps import StepKind
 from amends._shared.formats import some_of
 from amends.errors import DefinitionError
 from amends.participant._saga_functions.runs.endings import RollingBack
-from amends.participant._saga_functions.runs.steps import AskedCall, AskedWait
+from amends.participant._saga_functions.runs.steps import AskedCall, AskedCompensation, AskedWait
 from amends.v1.saga_service_pb2 import EndRunRequest
 
 
@@ -43,9 +44,14 @@ def undone_steps(
 
 def rollback_request(ending: RollingBack, asked: Mapping[str, AskedCall | AskedWait]) -> EndRunRequest:
     """Return the run's last request, once every call has an outcome. Raise if nobody has vouched for an effect."""
+    calls = [step for step in asked.values() if isinstance(step, AskedCall)]
+    for step in calls:
+        if step.seen_count == ending.seen_count and _is_unsent_write(step):
+            problem = f"step {step.name!r} would never run, because it starts together with roll_back()"
+            raise DefinitionError(f"{problem} in {ending.line}: await that step first")
+
     undone = set(ending.undone)
-    permanent = (step for step in asked.values() if isinstance(step, AskedCall) and step.is_permanent)
-    others = [step for step in permanent if step.name not in undone]
+    others = [step for step in calls if step.is_permanent and step.name not in undone]
     if left := [step.name for step in others if not step.is_harmless]:
         raise DefinitionError(
             f"roll_back() would leave the effect of {some_of(left)}, in {ending.line}. Add a step to undone= if its"
@@ -56,3 +62,9 @@ def rollback_request(ending: RollingBack, asked: Mapping[str, AskedCall | AskedW
     # The ledger does not record `compensation=False` past the point of no return, so the request must say it.
     kept = [step.name for step in others]
     return EndRunRequest(rejection=ending.failure, undone_steps=ending.undone, kept_steps=kept)
+
+
+def _is_unsent_write(step: AskedCall) -> bool:
+    """A function may gather the recall of a transfer with `roll_back`. Without that call, it would vouch in vain."""
+    is_write = step.kind is not StepKind.READ_ONLY and not isinstance(step, AskedCompensation)
+    return is_write and not (step.is_sent or step.outcome.cancelled())
