@@ -144,9 +144,10 @@ def test_a_seller_gets_a_failed_or_bounced_payout_back(tmp_path, capsys):
 
             settled = await rehearsal.client.start(pay_seller("bakery", 300))
             await settled.signal(bank_event, "settled", event_id="event-2")
-            await settled.result()
+            await rehearsal.settled(settled.saga_id)
             for _ in range(2):
-                await (await rehearsal.client.start(bounce("bakery", 300), saga_id="bounce-event-3")).result()
+                await rehearsal.client.start(bounce("bakery", 300), saga_id="bounce-event-3")
+                await rehearsal.settled("bounce-event-3")
 
     run(main)
     assert capsys.readouterr().out.count("Your payout has failed.") == 1
