@@ -7,6 +7,7 @@ the worker's log, and fails a test.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import cast
 
 from amends._definition.declared.steps import StepKind
 from amends._shared.formats import some_of
@@ -23,10 +24,7 @@ def undone_steps(
 
     A name that a loop has repeated could vouch for several payments, so the function must then list each repeat.
     """
-    names = list(undone) if isinstance(undone, Sequence) and not isinstance(undone, str) else [undone]
-    if not names or not all(isinstance(name, str) for name in names):  # pyright: ignore[reportUnnecessaryIsInstance] - for callers without a type checker
-        raise DefinitionError("roll_back() takes the name of a step in undone=, or a list of such names")
-
+    names = _names_in(undone)
     listed = set(names)
     found: list[str] = []
     for name in names:
@@ -40,6 +38,17 @@ def undone_steps(
             raise DefinitionError(f"{problem}, such as the pivot. Before the point of no return, raise Rejected")
         found.append(succeeded[0].name)
     return found
+
+
+def _names_in(undone: object) -> list[str]:
+    given: Sequence[object] = [undone]
+    if isinstance(undone, Sequence) and not isinstance(undone, str):
+        given = cast("Sequence[object]", undone)
+
+    names = [name for name in given if isinstance(name, str)]
+    if not names or len(names) < len(given):
+        raise DefinitionError("roll_back() takes the name of a step in undone=, or a list of such names")
+    return names
 
 
 def rollback_request(ending: RollingBack, asked: Mapping[str, AskedCall | AskedWait]) -> EndRunRequest:
