@@ -6,7 +6,6 @@ from threading import Lock
 from typing import TYPE_CHECKING
 
 from cachetools import LRUCache, cached
-from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
 from amends_coordinator.definitions.protobuf.descriptors import set_digest
@@ -42,7 +41,7 @@ def _entry_count(message: Message) -> int:
         for field, value in pending.pop().ListFields():
             if field.is_repeated:
                 count += len(value)
-            elif isinstance(value, FileDescriptorSet):
+            elif field.name == "descriptors":
                 count += _descriptor_entry_count(value)
             if count > MAX_ENTRIES:
                 return count
