@@ -133,8 +133,8 @@ def _only(kept: set[str], whole: FileDescriptorProto) -> FileDescriptorProto:
     file.CopyFrom(whole)
     file.dependency[:] = [name for name in whole.dependency if name in kept]
     del file.message_type[:], file.enum_type[:], file.service[:]
-    file.message_type.extend(each for each in whole.message_type if qualified_name(whole, each.name) in kept)
-    file.enum_type.extend(each for each in whole.enum_type if qualified_name(whole, each.name) in kept)
+    file.message_type.extend(message for message in whole.message_type if qualified_name(whole, message.name) in kept)
+    file.enum_type.extend(enum for enum in whole.enum_type if qualified_name(whole, enum.name) in kept)
 
     for service in whole.service:
         name = qualified_name(whole, service.name)
@@ -166,6 +166,5 @@ def large_set(files: FileDescriptorSet) -> LargeSet | None:
         return None
 
     # Without its other messages, a service that is only named like a Python one could pass for one.
-    if any(is_derived(each.full_name, each.file.name, ()) and not is_python_service(each) for each in services):
-        return None
-    return LargeSet(files)
+    named_like_python = (service for service in services if is_derived(service.full_name, service.file.name, ()))
+    return LargeSet(files) if all(map(is_python_service, named_like_python)) else None
