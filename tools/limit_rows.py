@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from amends._definition.payloads import codec
 from amends._operator import bulk
+from amends._operator import payloads as operator_payloads
 from amends._shared import batching, long_steps, metadata, repair
 from amends._shared.definitions import child_sagas, step_forms, waits
 from amends._shared.payloads import json as payload_json
+from amends._shared.payloads import rules as payload_rules
 from amends._storage.dialects import mysql
 from amends._storage.outbox import rows as outbox_rows
 from amends_coordinator.core import text
@@ -71,6 +74,10 @@ ROWS = (
         "See [saga size](#saga-size)",
     ),
     ("Levels of a JSON value in a Python payload", f"{payload_json.MAX_DEPTH:,}", "The SDK refuses the value"),
+    ("Items of a collection in a Python payload", f"{codec.MAX_ITEM_COUNT:,}", "The SDK refuses the value"),
+    ("A JSON file for the CLI", f"{operator_payloads.FILE_LIMIT_BYTES >> 20} MiB", "The CLI refuses the file"),
+    ("Levels of a protobuf message", f"{payload_rules.MAX_MESSAGE_DEPTH:,}", "A response's outcome is unknown"),
+    ("Digits of an integer for JSON or a `Decimal`", f"{payload_json.MAX_DIGITS:,}", "The SDK refuses the value"),
     ("**Definitions**", "", ""),
     ("Steps", f"{step_order.MAX_STEPS:,}", ""),
     (

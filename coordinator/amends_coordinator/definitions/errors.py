@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from amends._shared.payloads.rules import MAX_MESSAGE_DEPTH
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -74,6 +76,11 @@ class BindingError(DefinitionError):
 
 class DamagedPayloadError(DefinitionError):
     """A stored payload no longer parses, so its row is corrupt. An operator must repair it."""
+
+
+def unparsable(type_name: str) -> str:
+    """Describe a payload that protobuf refuses. Its parser does not say which of the two causes it has met."""
+    return f"the bytes don't parse as {type_name}; send a message of that type, with at most {MAX_MESSAGE_DEPTH} levels"
 
 
 class PayloadError(DefinitionError):

@@ -22,7 +22,7 @@ from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json
 from amends_coordinator.definitions.bindings.sources import mentioned_fields, source_shape
 from amends_coordinator.definitions.bindings.targets import Target
-from amends_coordinator.definitions.errors import PayloadError, quote
+from amends_coordinator.definitions.errors import PayloadError, quote, unparsable
 from amends_coordinator.definitions.payloads.completion import check_field
 from amends_coordinator.definitions.protobuf.descriptors import message_class
 from amends_coordinator.definitions.protobuf.fields import SCALARS, PathError, Shape, mismatch
@@ -170,7 +170,7 @@ def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str,
         message = message_class(target).FromString(literals.value)
         value = message.SerializePartialToString(deterministic=True)
     except (DecodeError, EncodeError):
-        violations.add(path, f"the bytes don't parse as {target.full_name}; send a message of that type")
+        violations.add(path, unparsable(target.full_name))
         return
 
     # Equal literals must have equal bytes, because the definition's version is a hash of its content.

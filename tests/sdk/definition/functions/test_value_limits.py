@@ -10,7 +10,8 @@ import pytest
 from google.protobuf.struct_pb2 import Struct, Value
 from google.protobuf.wrappers_pb2 import FloatValue
 
-from amends import DefinitionError, Saga
+from amends import DefinitionError, InvalidRequestError, Saga
+from amends._operator import payloads
 from amends._operator.errors import CommandError
 from tests.sdk.definition.functions.recording import Cli, RecordingService
 
@@ -77,6 +78,24 @@ def test_sdk_names_the_limit_of_a_value(name):
 def test_sdk_names_the_depth_of_a_protobuf_request():
     with pytest.raises(DefinitionError, match="at most 100 levels"):
         RecordingService().step("take", Value)(deep_message(120))
+
+
+def test_coordinator_names_the_depth_of_a_protobuf_input():
+    recorder = RecordingService()
+    saga = Saga("deep", input=Value)
+    saga.read_only("take", recorder.step("take", Value)(saga.input))
+
+    with pytest.raises(InvalidRequestError, match="at most 100 levels"):
+        recorder.play(saga, deep_message(120))
+
+
+def test_cli_reads_no_more_of_a_file_than_its_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(payloads, "FILE_LIMIT_BYTES", 1 << 20)
+    path = tmp_path / "input.json"
+    path.write_text(" " * (1 << 20) + "1")
+
+    with pytest.raises(CommandError, match="larger than 1 MiB"):
+        payloads.read_payload(f"@{path}", "--input")
 
 
 @pytest.mark.parametrize(
