@@ -62,6 +62,7 @@ EXEMPT = {
             "Saga.method",
             "SagaHandle.child",
             "SagaHandle.get",
+            "SagaHandle.input",
             "SagaHandle.status",
             "SagaHandle.step_response",
         ),
