@@ -105,8 +105,9 @@ async def test_stored_message_is_masked_escaped_and_bounded(shop, monkeypatch, c
 @pytest.mark.parametrize(
     ("reply", "texts"),
     [
-        (httpx.Response(503), ["raised an error", "got HTTP 503"]),
-        (httpx.ReadTimeout("private"), ["raised an error", "timed out"]),
+        (httpx.Response(503), ["unavailable", "got HTTP 503"]),
+        (httpx.Response(500), ["raised an error", "got HTTP 500"]),
+        (httpx.ReadTimeout("private"), ["unavailable", "timed out"]),
         (httpx.ConnectError("private"), ["asked to try later", "could not connect"]),
     ],
 )
@@ -124,7 +125,7 @@ async def test_attempts_of_an_http_step_say_what_happened(shop, reply, texts):
     charge = (await saga_with_step(shop, work)).intents[1]
 
     assert [attempt_text(charge, attempt) for attempt in charge.attempts[-2:]] == texts
-    assert error_of(charge).endswith("; raised in <work>") is (texts[0] == "raised an error")
+    assert error_of(charge).endswith("; raised in <work>") is (texts[0] != "asked to try later")
 
 
 @on_virtual_time
