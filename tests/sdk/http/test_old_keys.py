@@ -33,13 +33,15 @@ class Bank:
 
     answer: object = 503
     lookup_status: int = 200
+    latency_s: float = 0
     finds: bool = False
     guarantee: Guarantee | None = Guarantee.KEY
     has_lookup: bool = True
     send_options: dict = field(default_factory=dict)
     keys: list = field(default_factory=list)
 
-    def respond(self, request):
+    async def respond(self, request):
+        await asyncio.sleep(self.latency_s)
         if request.method == "GET":
             return httpx.Response(self.lookup_status, json=self.finds)
         if self.answer is not REFUSED:
@@ -172,6 +174,13 @@ def test_idempotency_window_ends_overtime_sooner():
 )
 def test_other_pivots_get_no_overtime(bank, options):
     assert parked_after(bank.after_outage(2 * MINUTE, **options)) < 40 * SECOND
+
+
+def test_slow_gateway_error_is_not_blamed_on_the_worker():
+    saga = Bank(answer=504, latency_s=2).after_outage(MINUTE, retry=Retry(maximum_attempts=3))
+
+    assert "returned 504" in saga.dead_letters[0].last_error
+    assert "restarts" not in saga.dead_letters[0].last_error
 
 
 @pytest.mark.parametrize("cause", ["coordinator is down", "bank is unreachable", "abort"])
