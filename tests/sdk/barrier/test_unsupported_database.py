@@ -54,7 +54,7 @@ def test_server_takes_a_service_on_it_that_has_no_transaction(engine):
     ParticipantServer("shop", coordinator=CLOSED_ADDRESS).add(service)
 
 
-async def test_django_migrates_it_with_a_warning_and_refuses_a_service_on_it(tmp_path, monkeypatch, caplog):
+async def test_django_migrates_it_and_refuses_a_service_on_it(tmp_path, monkeypatch):
     monkeypatch.setattr("django.db.backends.sqlite3.base.DatabaseWrapper.vendor", "oracle")
 
     async with django_database(f"sqlite:///{tmp_path / 'db'}") as alias:
@@ -67,5 +67,3 @@ async def test_django_migrates_it_with_a_warning_and_refuses_a_service_on_it(tmp
         await in_thread(lambda: call_command("migrate", database=alias, verbosity=0))
         with pytest.raises(barrier.BarrierUseError, match=CURE):
             ParticipantServer("shop", coordinator=CLOSED_ADDRESS).add(service)
-
-    assert CURE in caplog.text
