@@ -21,7 +21,10 @@ _VERBS = (
 _WRITE = re.compile(
     rf"{STATEMENT_START}(?:(?:{_VERBS})\b|(?:WITH|SET\s+STATEMENT)\b.*\b(?:{_CHANGES}))", re.IGNORECASE | re.DOTALL
 )
-_OWN_WRITE = re.compile(r"\s*(?:INSERT INTO\s+\S*amends_(?:barrier|outbox_relay)|(?:UPDATE|DELETE FROM)\s+\S*amends_)")
+_OWN_WRITE = re.compile(
+    r"\s*(?:INSERT INTO|UPDATE|DELETE FROM)\s+(?:\S*\.)?amends_(?:barrier|barrier_horizon|outbox_relay)\s"
+    r"|\s*(?:UPDATE|DELETE FROM)\s+(?:\S*\.)?amends_outbox\s"
+)
 """The statements of a barrier, a purge or a relay. The insert of an event is part of the application's work."""
 
 _ENDINGS = r"COMMIT|ABORT|ROLLBACK(?!\s+(?:\w+\s+)?TO\b)"

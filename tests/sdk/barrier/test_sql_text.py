@@ -17,6 +17,8 @@ from amends._support.sql_text import ends_transaction, is_write
         "COPY stock (id) FROM 'path/to/stock.csv'",
         "SET STATEMENT max_statement_time = 5 FOR DELETE FROM stock",
         "INSERT INTO amends_outbox (topic) VALUES ('a')",
+        "UPDATE amends_shop.stock SET free = 1",
+        "DELETE FROM shop_amends_log WHERE id = 1",
     ],
 )
 def test_write_is_recognized(sql):
