@@ -1,6 +1,7 @@
 """The relay's work for an event does not grow with the outbox, and its cursors neither skip nor reorder events."""
 
 import asyncio
+import random
 import uuid
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -9,6 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from amends._storage.dialects import DIALECTS
+from amends._storage.outbox import backlog as backlog_module
 from amends._storage.outbox.backlog import OVERLAP_IDS, PAGE_ROWS, Backlog
 from amends._storage.outbox.store import RelayStore
 from amends.outbox import MemoryPublisher, PublishError, PublisherUnavailableError
@@ -147,3 +149,29 @@ async def test_key_with_many_events_keeps_no_slot_from_a_later_key(database):
         events = await publisher.received(50)
 
     assert "b" in [each.key for each in events[:50]]
+
+
+@pytest.mark.parametrize("database", ["sqlite-sync"], indirect=True)
+@pytest.mark.parametrize("seed", range(6))
+async def test_late_commits_among_failing_keys_are_all_delivered_in_order(database, monkeypatch, seed):
+    """Pages are tiny, and the keys commit their events in any order, as concurrent transactions do."""
+    monkeypatch.setattr(backlog_module, "PAGE_ROWS", 8)
+    monkeypatch.setattr(backlog_module, "OVERLAP_IDS", 2)
+    rng = random.Random(seed)
+    failing, recovering = ["f1", "f2", "f3"], ["r1", "r2"]
+    keys = rng.choices([*failing * 4, *recovering * 2, *"abcdefghij"], k=100)
+    expected = {key: [number for number, each in enumerate(keys, 1) if each == key] for key in sorted(set(keys))}
+    uncommitted = {key: iter(numbers) for key, numbers in expected.items()}
+    publisher = MemoryPublisher()
+    publisher.faults.update(dict.fromkeys(failing + recovering, PublishError("no such topic")))
+    options = replace(QUICK, keys_at_once=rng.choice([1, 2, 32]), batch_size=rng.choice([1, 3, 100]))
+
+    async with database.relay(publisher, options):
+        for key in rng.sample(keys, len(keys)):
+            await asyncio.to_thread(insert, database, [key], first_id=next(uncommitted[key]))
+        for key in recovering:
+            del publisher.faults[key]
+        await publisher.received(sum(key not in failing for key in keys))
+
+    for key in expected.keys() - failing:
+        assert ids(publisher.deliveries, key) == expected[key]

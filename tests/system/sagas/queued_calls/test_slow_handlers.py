@@ -152,6 +152,35 @@ async def test_slow_transaction_holds_one_slot_beside_its_retries_and_its_compen
 
 
 @pytest.mark.provokes("handler-timeout")
+async def test_lookup_shares_the_slot_of_the_slow_pivot_that_it_waits_for(postgres_database, site):
+    engine = create_engine(postgres_database.replace("postgresql://", "postgresql+psycopg://"))
+    TABLES.create_all(engine)
+    bank = Service("slow.Payouts", barrier=sessionmaker(engine), total_concurrency=2, timeout=TIMEOUT)
+    paid = []
+
+    @bank.transaction
+    def pay_out(_session: Session, name: str) -> None:
+        if name == "stuck":
+            site.is_over.wait()
+        paid.append(name)
+
+    @bank.saga(timeout=HOUR)
+    async def pay(saga: RunningSaga, name: str) -> None:
+        await saga.pivot(pay_out(name), timeout=TIMEOUT if name == "stuck" else HOUR, retry=Retry(maximum_attempts=1))
+
+    node = await site.node()
+    await site.worker(node, bank)
+    stuck = await node.client.start(pay("stuck"))
+    await until_attempt(stuck, "pay_out", 3)  # The action has one attempt, so these are the lookup's.
+
+    assert isinstance(await node.client.run(pay("quick"), wait_timeout=BOUND), Committed)
+    site.is_over.set()
+    assert isinstance(await stuck.wait(BOUND), Committed)
+    assert paid == ["quick", "stuck"]
+    engine.dispose()
+
+
+@pytest.mark.provokes("handler-timeout")
 async def test_each_node_names_the_holders_of_all_slots(postgres_ledger, site):
     media, convert = blocking_step(site)
     job = job_of(media, convert)
