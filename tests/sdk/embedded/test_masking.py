@@ -6,7 +6,7 @@ from datetime import timedelta
 import grpc
 import httpx
 import pytest
-from pydantic import SecretStr
+from pydantic import BaseModel, SecretStr
 from typer.testing import CliRunner
 
 import amends
@@ -15,7 +15,7 @@ from amends._console.config import Config
 from amends._console.server import serve_console
 from amends.cli.app import app
 from amends.errors import UnreadableAnswerError
-from amends.v1.saga_service_pb2 import WaitSagaRequest
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, RegisterSagaDefinitionRequest, WaitSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.sdk.embedded.shop import BOUND, Order
 
@@ -25,6 +25,10 @@ CARD = "4111-1111"
 RECEIPT = "receipt-4242"
 
 shop = Service("masking.Shop", barrier=False)
+
+
+class Payment(BaseModel):
+    card: SecretStr
 
 
 @shop.step
@@ -105,3 +109,36 @@ async def test_masked_export_of_a_definition_cannot_be_applied(client, url, tmp_
     file.write_text(await cli(url, "--reveal", "definition", "get", "declared", "--json"))
     assert CARD in file.read_text()
     assert "--reveal" not in await cli(url, "definition", "apply", str(file))
+
+
+async def test_masked_input_is_never_taken_for_the_real_one(client):
+    declared = Saga("by_card", input=Payment)
+    declared.pivot("pay", pay(declared.input.card))
+    payment = Payment(card=CARD)
+    handle = await client.start(declared, payment)
+
+    for saga in [await handle.get(), *[listed async for listed in client.list(definition="by_card")]]:
+        with pytest.raises(UnreadableAnswerError, match=r"masked: .*reveal=True"):
+            handle.input(saga, Payment)
+
+    async with amends.SagaClient(client.target, credentials=amends.Credentials(reveal=True)) as revealing:
+        assert handle.input(await revealing.get(handle.saga_id), Payment) == payment
+
+
+async def test_masked_export_cannot_be_registered_as_a_child(client):
+    declared = Saga("declared", input=Order)
+    declared.pivot("pay", pay(SecretStr(CARD)))
+    await client.run(declared, Order(), wait_timeout=BOUND)
+
+    async with grpc.aio.insecure_channel(client.target) as channel:
+        sagas = SagaServiceStub(channel)
+        child = (await sagas.GetSagaDefinition(GetSagaDefinitionRequest(name="declared"))).definition
+        request = RegisterSagaDefinitionRequest()
+        request.definition.name = "parent"
+        request.definition.input_type = child.input_type
+        request.definition.descriptors.CopyFrom(child.descriptors)
+        step = request.definition.steps.add(name="child", kind="STEP_KIND_PIVOT")
+        step.action.saga.CopyFrom(child)
+
+        with pytest.raises(grpc.aio.AioRpcError, match="export it with --reveal"):
+            await sagas.RegisterSagaDefinition(request)
