@@ -23,6 +23,7 @@ from amends.adk._selection import derive_saga_id, mark_as_started, recorded_saga
 from amends.adk._steps import Steps, read_saga, slug
 from amends.adk._tree import descendants
 from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, SagaNotRunningError
+from amends.participant._dispatch.errors.exception_reports import log_exception
 from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:
@@ -215,6 +216,7 @@ def _describe(run: Run, failure: Exception | str) -> str:
     if isinstance(failure, str):
         return run.redact(failure)
     if not isinstance(failure, AmendsError):
-        log.warning("an agent of saga %s raised an exception", run.steps.saga.saga_id, exc_info=failure)
+        text = f"an agent of saga {run.steps.saga.saga_id} raised an exception"
+        log_exception(log.warning, text, failure, run.steps.payloads())
     message = problems_in(failure) if isinstance(failure, ValidationError) else failure
     return run.redact(f"{type(failure).__name__}: {message}")

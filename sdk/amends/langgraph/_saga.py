@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
@@ -16,10 +17,10 @@ from amends._client.client_driven.known_steps import steps_with_effects
 from amends._client.client_driven.sync_sagas import SyncAttachedSaga
 from amends._definition.calls.methods import as_call, with_declared
 from amends._definition.parameters import NO_INPUT
-from amends._definition.payloads import message_class, payload_codec
+from amends._definition.payloads import message_class, payload_codec, to_message
 from amends._shared.payloads.value_marks import without_value_marks
 from amends._shared.threads import running_loop
-from amends.errors import SagaNotRunningError, StepFailed, StepNameInUseError
+from amends.errors import AmendsError, SagaNotRunningError, StepFailed, StepNameInUseError
 from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.rollback_reasons import dropped_error
 from amends.langgraph._thread import GraphRunError
@@ -28,7 +29,9 @@ from amends.langgraph._thread.deadlocks import NodeRunner
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
+
+    from google.protobuf.message import Message
 
     from amends._definition.calls.methods import Call
     from amends.v1.saga_pb2 import Saga
@@ -61,6 +64,8 @@ class GraphSaga(AttachedSaga):
         self.loop = asyncio.get_running_loop()
         self.tasks = Tasks(thread, self._running)
         self._thread = thread
+        self._requests_sent: list[Message] = []
+        self._responses: list[tuple[type[Any], object]] = []
 
     @property
     def found(self) -> Saga:
@@ -71,6 +76,13 @@ class GraphSaga(AttachedSaga):
     def effects(self) -> set[str]:
         """The steps that may have had an effect on entry."""
         return set(steps_with_effects(self._found))
+
+    def payloads(self) -> Iterator[Message]:
+        """Yield the requests and responses of this run, so that a log can mask their sensitive fields."""
+        yield from self._requests_sent
+        for kind, response in self._responses:
+            with suppress(AmendsError):  # A node may have made the response invalid.
+                yield to_message(kind, response)
 
     async def recall(self, lost: set[str]) -> None:
         """Read which steps earlier runs requested. The graph must request those in `lost` again."""
@@ -144,9 +156,17 @@ class GraphSaga(AttachedSaga):
 
     async def _call(self, name: str, call: Any = NO_INPUT, **options: Any) -> Any:
         self._running()
-        method = as_call(call, f"step {name!r}").method
+        given = as_call(call, f"step {name!r}")
+        method = given.method
         options = with_declared(method, options)
-        send = partial(super().call, call=call, **options)
+        call_step = partial(super().call, call=call, **options)
+        self._requests_sent.append(given.template.literals)
+
+        async def send(step: str) -> object:
+            response = await call_step(step)
+            self._responses.append((method.response, response))
+            return response
+
         if not options.get("read_only"):
             return await self._act(name, self.tasks.steps.call_key(name), send)
         read = self._requests.execute(name, call, None, None, {"read_only": True}).message

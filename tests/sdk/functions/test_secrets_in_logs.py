@@ -3,11 +3,13 @@
 from contextlib import suppress
 from datetime import timedelta
 
+import httpx
 import pytest
 from pydantic import SecretStr
 from sqlalchemy import create_engine, text
 
 from amends import RunningSaga, Service, Signal
+from amends.http import send
 from amends.testing import FunctionFailedError, Rehearsal, StandsStillError, run
 
 pytestmark = pytest.mark.security
@@ -50,6 +52,28 @@ def test_failed_insert_does_not_log_its_secret(caplog):
     assert "no such table: cards" in caplog.text
     assert "in save" in caplog.text
     assert "raised OperationalError again" in caplog.text
+    assert CANARY not in caplog.text
+
+
+def test_error_of_an_http_client_does_not_log_a_secret(caplog):
+    shop = Service("logs.Payments", barrier=False, ignore_database_writes=True)
+
+    @shop.step
+    async def charge(card: SecretStr) -> None:
+        def sign(_):
+            raise ValueError(f"cannot sign {card.get_secret_value()}")
+
+        async with httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(200)), auth=sign) as client:
+            await send(client, "POST", "http://127.0.0.1/charges")
+
+    @shop.saga(timeout=LIMIT)
+    async def order(saga: RunningSaga) -> None:
+        await saga.pivot(charge(SecretStr(CANARY)))
+
+    rehearse(shop, order())
+
+    logged = [record.getMessage() for record in caplog.records if record.name == "amends.http"]
+    assert "ValueError: cannot sign [REDACTED]" in logged[0]
     assert CANARY not in caplog.text
 
 

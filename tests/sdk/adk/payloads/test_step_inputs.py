@@ -306,6 +306,22 @@ async def test_error_event_does_not_put_a_secret_in_the_abort_reason(chat):
 
 
 @with_chat
+async def test_log_of_a_failed_agent_has_no_secret_of_a_response(chat, caplog):
+    secret = "token-a"
+
+    class Failing(BaseAgent):
+        async def _run_async_impl(self, ctx):
+            yield Event(author=self.name)
+            raise ValueError(f"cannot use {secret}")
+
+    await chat.start(chat.sequence(holding("a"), Failing(name="failing")))
+
+    logged = "".join(caplog.handler.format(record) for record in caplog.records if record.name == "amends.adk")
+    assert "ValueError: cannot use [REDACTED]" in logged
+    assert secret not in logged
+
+
+@with_chat
 async def test_validation_error_does_not_quote_a_secret(chat):
     class Checked(BaseModel):
         token: Annotated[str, AfterValidator(lambda token: int(token.upper()))]
