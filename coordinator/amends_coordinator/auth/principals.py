@@ -142,6 +142,12 @@ def _entries_in(content: bytes) -> list[Entry]:
     return _Document.model_validate(parse_toml(content)).principal
 
 
+def _may_restrict(line: bytes, entry: Entry) -> bool:
+    """Whether an invalid line may be meant to revoke the entry above it, as `revoked = true` is."""
+    key, equals, _ = line.decode(errors="replace").partition("=")
+    return key.strip().startswith("expire") or (bool(equals) and key.strip() not in entry.model_fields_set)
+
+
 class AuthFile:
     """The entries of an auth file, indexed for lookups."""
 
@@ -174,11 +180,12 @@ class AuthFile:
         with suppress(ValueError):
             return _entries_in(table)
 
-        # Stray lines may follow an unchanged table. But the start of an edited one could lack its `expires`.
+        # The rest of a deleted table may follow an unchanged one.
         lines = table.splitlines(keepends=True)[:MAX_TABLE_LINES]
-        for count in range(len(lines), 0, -1):
+        for count in range(len(lines) - 1, 0, -1):
             with suppress(ValueError):
-                return [entry for entry in _entries_in(b"".join(lines[:count])) if entry in self.entries]
+                intact = _entries_in(b"".join(lines[:count]))
+                return [entry for entry in intact if entry in self.entries and not _may_restrict(lines[count], entry)]
         return []
 
     def by_token(self, token: str) -> Entry | None:

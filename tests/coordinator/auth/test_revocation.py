@@ -29,6 +29,9 @@ def file(tmp_path, monkeypatch):
         pytest.param('name = "leaver"\nroles = "operator"\n', id="heading is gone"),
         pytest.param(LEAVER.replace("token_sha256", "# token_sha256"), id="hash is a comment"),
         pytest.param(f"{LEAVER}expires = 2020-01-01\nstray", id="expired"),
+        pytest.param(f'{LEAVER}expires = "yesterday"\n', id="invalid expiry"),
+        pytest.param(f"{LEAVER}expires: 2020-01-01\n", id="expiry in YAML"),
+        pytest.param(f"{LEAVER}revoked = true\n", id="unknown key"),
         pytest.param(LEAVER.replace("operator", "veiwer"), id="misspelt role"),
     ],
 )
