@@ -91,6 +91,12 @@ def test_misspelt_variable_stops_the_start_unless_it_is_accepted_by_name(monkeyp
     assert "nothing to do" in bootstrap.migrate("memory:")
 
 
+def test_variables_from_which_a_pod_builds_its_url_are_not_misspelt() -> None:
+    parts = {"AMENDS_LEDGER_USER": "amends", "AMENDS_DB_HOST": "db", "AMENDS_DB_PORT": "5432"}
+
+    assert misspelt(parts | {"AMENDS_LEDGER_URL": "postgresql://amends@db:5432/amends"}) == {}
+
+
 def test_blank_ledger_url_of_the_image_asks_for_one() -> None:
     assert "set it to a postgresql:// URL" in faults(ledger_url="")[0]
 

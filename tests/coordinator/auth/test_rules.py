@@ -166,7 +166,8 @@ def test_default_limits_apply_only_with_authentication(tmp_path):
 
 
 def test_client_variables_are_not_reported_as_misspelt():
-    assert not misspelt(f"AMENDS_{name}" for name in ("TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE", "TLS"))
+    names = ("TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE", "TLS")
+    assert not misspelt({f"AMENDS_{name}": "set" for name in names})
 
 
 def test_token_leaves_the_machine_in_plaintext_only_on_request():
