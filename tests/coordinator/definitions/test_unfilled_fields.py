@@ -57,7 +57,7 @@ def test_message_suggests_fixes() -> None:
     assert "compensation=Vacate(account=...)" in refund
     assert stay == (
         "nothing fills booking_id: the action's request doesn't have a field of that name and type; "
-        "bind it (lookup=FindStay(booking_id=...)), often to saga.action_key, rename it, or leave it empty on "
+        "bind it (lookup=FindStay(booking_id=...)), often to saga.action_key_uuid, rename it, or leave it empty on "
         "purpose (`default_value`; in Python FindStay(booking_id=None))"
     )
 

@@ -195,7 +195,8 @@ def _step_message(source: SourceField, scope: Scope, path: str, violations: Viol
     if source.step == scope.own and source.kind == "step_response" and scope.awaits_response:
         violations.add(
             path,
-            f"the lookup of {source.step} runs when the response is missing; bind a request field or saga.action_key",
+            f"the lookup of {source.step} runs when the response is missing; bind a request field or "
+            "saga.action_key_uuid",
         )
         return None
     if source.kind in types.lacks:

@@ -269,7 +269,7 @@ def _unfilled_message(name: str, choice: set[str], method: str, *, is_undo: bool
     else:
         origin = "the action's request doesn't have"
         argument = "lookup"
-        often = ", often to saga.action_key"
+        often = ", often to saga.action_key_uuid"
         or_else = ""
 
     return (

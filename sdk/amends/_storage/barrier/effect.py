@@ -44,8 +44,8 @@ class Effect:
     Attributes:
         key: The call's idempotency key, the same on every attempt. It is unique only within one ledger.
         key_uuid: A UUID of the ledger's name and `key`. Pass this one to the provider.
-        action_key: The action's key, with which a compensation or lookup queries the provider. In an action, `key`.
-        action_key_uuid: `action_key` as a UUID.
+        action_key: In a compensation or lookup, the action's `key`. In an action, `key`.
+        action_key_uuid: The action's `key_uuid`, with which a compensation or lookup queries the provider.
         started_before: Whether an earlier attempt entered this block.
         action: What is known about the action; None in the action itself. `STARTED` if this barrier has no row.
         action_response: In a compensation, the action's response if it is `DONE`.
