@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from amends._shared.payloads.marks import add_marks, marks_of
@@ -35,7 +36,13 @@ def source_marks(origin: Message, source: Sequence[FieldDescriptor]) -> FieldMar
         return {}
     field = source[-1]
     marks = marks_of(holder) if has_value(holder, field) else default_marks(holder, field)
-    return field_marks(marks, field.number)
+    return {} if marks is None or not marks.values else _indexed_marks(marks.SerializeToString(), field.number)
+
+
+@lru_cache(maxsize=8)
+def _indexed_marks(marks: bytes, number: int) -> FieldMarks:
+    """Every item of a fan-out reads the same marks, so a search for each item would take quadratic time."""
+    return field_marks(PayloadMarks.FromString(marks), number)
 
 
 def default_marks(holder: Message, field: FieldDescriptor) -> PayloadMarks | None:

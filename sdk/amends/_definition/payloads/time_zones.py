@@ -32,11 +32,9 @@ def zone_marks(value: object) -> ValueMarks | None:
         return ValueMarks(fold=True) if value.fold else None
 
     marks = ValueMarks(utc_offset_us=offset // _MICROSECOND, fold=bool(value.fold))
-    # In arithmetic, a zone of pytz keeps the offset that `localize` has chosen.
-    is_fixed = is_any_of(zone, "pytz.tzinfo.BaseTzInfo") or zone.utcoffset(None) is not None
     if isinstance(zone, ZoneInfo) and zone.key:
         marks.zone = zone.key
-    elif not is_fixed:
+    elif has_changing_offset(value):
         raise ValueError(
             f"a {type(zone).__name__} has no name by which its reader could find the time zone: convert the value, "
             "as with astimezone(ZoneInfo(name)) or astimezone(UTC)"
@@ -44,6 +42,13 @@ def zone_marks(value: object) -> ValueMarks | None:
     elif value.tzname() != timezone(offset).tzname(None):
         marks.abbreviation = value.tzname() or ""
     return marks if marks.ListFields() else None
+
+
+def has_changing_offset(value: datetime | time) -> bool:
+    """Return whether arithmetic on a time needs the rules of its zone, and not only its offset."""
+    zone = value.tzinfo
+    # In arithmetic, a zone of pytz keeps the offset that `localize` has chosen.
+    return zone is not None and zone.utcoffset(None) is None and not is_any_of(zone, "pytz.tzinfo.BaseTzInfo")
 
 
 def marks_beyond_offset(value: object) -> ValueMarks | None:

@@ -5,6 +5,7 @@ import json
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from typing import Any, TypedDict
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -30,6 +31,7 @@ from amends._operator.python_text import python_text
 from amends._shared.payloads.marks import detach
 from amends._shared.payloads.value_marks import without_value_marks
 from amends.testing import Rehearsal, run
+from amends_coordinator.definitions.bindings import zones_and_orders
 from amends_coordinator.definitions.payloads.repeats import is_repeat
 from amends_coordinator.definitions.payloads.wire import request_to_send
 from tests.sdk.definition.functions.recording import Cli, RecordingService, state
@@ -169,6 +171,22 @@ def test_fan_out_keeps_the_zone_of_each_item(hint):
 
     assert state(recorder.play(saga, many([EVE, PLAIN, FIXED]))) == "COMMITTED"
     assert repr(recorder.output.value) == repr([EVE, PLAIN, FIXED])
+
+
+def test_items_of_a_fan_out_share_one_search_of_the_marks(monkeypatch):
+    searches = Mock(wraps=zones_and_orders.field_marks)
+    monkeypatch.setattr(zones_and_orders, "field_marks", searches)
+    times = [EVE + timedelta(days=number) for number in range(20)]
+    many = holder(list[datetime])
+    recorder = RecordingService()
+    sell = recorder.step("sell", Sale)
+    saga = Saga("each", input=many)
+    saga.for_each("sell", saga.input.value, lambda at: sell(Sale(at)), kind="read_only")
+
+    recorder.play(saga, many(times))
+
+    assert repr(sorted(request.at for _, request in recorder.calls)) == repr(times)
+    assert searches.call_count == 1
 
 
 def test_collections_of_references_and_literals_keep_zones_and_order():
@@ -362,6 +380,15 @@ def test_zone_that_no_reader_could_find_is_refused():
 def test_key_that_would_lose_its_zone_is_refused():
     with pytest.raises(WrongMessageError, match="a key would lose its time zone"):
         to_message(dict[OffsetDatetime, int], {EVE: 1})
+
+
+@pytest.mark.parametrize(
+    "key", [Booking(at=FIXED_JSON).at, NAMED_OFFSET, PLAIN.astimezone(ZoneInfo("UTC"))], ids=["pydantic", "CET", "UTC"]
+)
+def test_key_with_a_fixed_offset_keeps_that_offset(key):
+    [arrived] = sent(dict[OffsetDatetime, int], {key: 1})
+
+    assert arrived.isoformat() == key.isoformat()
 
 
 @pytest.mark.parametrize(
