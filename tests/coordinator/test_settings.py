@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from amends._shared.loopback import is_loopback
 from amends_coordinator import bootstrap
-from amends_coordinator.settings import Settings, SettingsError, is_loopback, misspelt
+from amends_coordinator.settings import Settings, SettingsError, misspelt
 
 pytestmark = pytest.mark.unit
 

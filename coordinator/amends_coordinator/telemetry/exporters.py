@@ -28,11 +28,11 @@ from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
 from amends._shared.extras import MissingExtraError, require_extra
+from amends._shared.loopback import is_loopback
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.adapter import ExportingTelemetry
 from amends_coordinator.telemetry.aggregation import LocalAggregates
-from amends_coordinator.telemetry.config import is_loopback
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from amends_coordinator.telemetry.tracing import SagaTraces
 

@@ -5,7 +5,6 @@ The client, the CLI and participant registration all connect through here.
 
 from __future__ import annotations
 
-import ipaddress
 import random
 import re
 from collections.abc import Iterable
@@ -15,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 import grpc
 
 from amends._connection.credentials import CredentialChannel, Credentials
+from amends._shared.loopback import reaches_this_machine
 from amends.errors import InvalidAddressError
 
 AnyCredentials: TypeAlias = Credentials | grpc.ChannelCredentials | None
@@ -104,13 +104,7 @@ def is_local(target: str) -> bool:
 
 def _is_loopback(address: str) -> bool:
     match = HOST_AND_PORT.fullmatch(address)
-    host = match["host"] if match else address
-    host = host.strip("[]").rstrip(".").lower()
-    try:
-        ip = ipaddress.ip_address(host.removeprefix("::ffff:"))
-    except ValueError:
-        return host.rpartition(".")[2] == "localhost"
-    return ip.is_loopback or ip.is_unspecified
+    return reaches_this_machine(match["host"] if match else address)
 
 
 class Backoff:

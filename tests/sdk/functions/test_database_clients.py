@@ -15,10 +15,11 @@ from sqlalchemy import NullPool, create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.sdk.functions.lossy_server import close, reset, serving
-from tests.sdk.functions.lost_requests import error_of, outcome_of, vendor_module
+from tests.sdk.functions.lost_requests import vendor_module
 from tests.support.ledger.proxy import PostgresProxy
 from tests.support.pgbouncer import pgbouncer
 from tests.support.ports import CLOSED_ADDRESS
+from tests.support.rejections import error_of, outcome_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,9 @@ from amends import Rejected, Service
 from amends.participant._dispatch.errors.rejection_messages import refusal_message
 from amends.participant._dispatch.python_steps.user_functions import action_of
 from tests.sdk.functions.lossy_server import close, serving
-from tests.sdk.functions.lost_requests import PATIENT_S, PaymentError, error_of
+from tests.sdk.functions.lost_requests import PATIENT_S
 from tests.sdk.functions.shop import Item
+from tests.support.rejections import PaymentError, error_of
 
 pytestmark = pytest.mark.slow
 

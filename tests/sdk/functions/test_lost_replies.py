@@ -33,9 +33,10 @@ from tests.sdk.functions.lossy_server import (
     stall,
     status,
 )
-from tests.sdk.functions.lost_requests import HTTP_LOSSES, PATIENT_S, PaymentError, error_after, error_of, is_rejection
+from tests.sdk.functions.lost_requests import HTTP_LOSSES, PATIENT_S, error_after
 from tests.sdk.functions.shop import Item, Shop
 from tests.support.ports import CLOSED_ADDRESS
+from tests.support.rejections import PaymentError, error_of, is_rejection
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

@@ -7,7 +7,8 @@ from threading import Event
 import pytest
 
 from tests.sdk.functions.lossy_server import close, serving, stall
-from tests.sdk.functions.lost_requests import error_of, outcome_of, vendor_module
+from tests.sdk.functions.lost_requests import vendor_module
+from tests.support.rejections import error_of, outcome_of
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 from amends import Retry, RunningSaga
 from amends.participant._dispatch.errors.exception_chains import exception_chain
 from tests.sdk.functions.lossy_server import close, serving
-from tests.sdk.functions.lost_requests import PaymentError, outcome_of
 from tests.sdk.functions.shop import Item, Shop
+from tests.support.rejections import PaymentError, outcome_of
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time

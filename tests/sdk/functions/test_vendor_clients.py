@@ -12,15 +12,9 @@ import requests
 import stripe
 
 from tests.sdk.functions.lossy_server import close, serving, status
-from tests.sdk.functions.lost_requests import (
-    HTTP_LOSSES,
-    PATIENT_S,
-    error_after,
-    error_of,
-    outcome_of,
-    vendor_module,
-)
+from tests.sdk.functions.lost_requests import HTTP_LOSSES, PATIENT_S, error_after, vendor_module
 from tests.support.ports import CLOSED_ADDRESS
+from tests.support.rejections import error_of, outcome_of
 
 pytestmark = pytest.mark.slow
 

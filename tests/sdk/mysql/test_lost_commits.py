@@ -11,9 +11,9 @@ from sqlalchemy import NullPool, create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.sdk.functions.lost_requests import error_of, outcome_of
 from tests.support import mysql
 from tests.support.engines import outside_engine
+from tests.support.rejections import error_of, outcome_of
 
 pytestmark = mysql.ONLY
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from amends._shared.loopback import is_loopback
 from amends._shared.metadata import RESERVED_HEADERS, RESERVED_PREFIXES
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.engine.registry.connections import connection_of
 from amends_coordinator.engine.registry.static_participants import StaticRequest
 from amends_coordinator.grpc_api.validation import ADDRESS, NAME
 from amends_coordinator.ports.connections import SECRET_NAME
-from amends_coordinator.telemetry.config import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

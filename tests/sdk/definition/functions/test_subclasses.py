@@ -68,9 +68,7 @@ def test_subclass_with_more_fields_is_refused(base):
     subclass = type("Branded", (base,), {"__annotations__": {"brand": str}})
     branded = (dataclass(subclass) if base is Receipt else subclass)(cents=1, brand="visa")
 
-    with pytest.raises(
-        WrongMessageError, match=f"arrive as {base.__name__}, without its own fields brand"
-    ):
+    with pytest.raises(WrongMessageError, match=f"arrive as {base.__name__}, without its own fields brand"):
         to_message(base, branded)
 
 
