@@ -159,11 +159,11 @@ class GraphSaga(AttachedSaga):
         given = as_call(call, f"step {name!r}")
         method = given.method
         options = with_declared(method, options)
-        call_step = partial(super().call, call=call, **options)
+        call_step = super().call
         self._requests_sent.append(given.template.literals)
 
         async def send(step: str) -> object:
-            response = await call_step(step)
+            response = await call_step(step, call, **options)
             self._responses.append((method.response, response))
             return response
 

@@ -21,6 +21,7 @@ def received_payloads(function: SagaFunction[Any, Any], request: object, run: Ru
     with suppress(AmendsError):  # The function may have made its input invalid.
         yield to_message(function.input_class, request)
 
+    kind: type[Any] | None
     for step in () if run is None else run.asked.values():
         if isinstance(step, AskedCall):
             kind = step.call.method.response
