@@ -262,6 +262,34 @@ def test_only_a_forced_retry_sends_an_old_key():
     assert (saga.state, saga.unproven, len(bank.keys)) == (COMMITTED, True, 2)
 
 
+@pytest.mark.parametrize("options", [{}, {"idempotency_window": DAY}], ids=["default", "window"])
+def test_forced_retry_does_not_cover_a_later_retry(options):
+    """The forced attempt may have paid, and the bank has forgotten its key again when a bulk retry comes."""
+    bank = Bank(has_lookup=False)
+
+    async def retry_unforced(rehearsal, handle):
+        await sleep(2 * DAY)
+        letter = (await handle.get()).dead_letters[-1]
+        with suppress(grpc.aio.AioRpcError):
+            await rehearsal.retry(letter.dead_letter_id)
+        await sleep(MINUTE)
+
+    async def scene(rehearsal, handle):
+        await retry_unforced(rehearsal, handle)
+        bank.keys.clear()
+        await rehearsal.retry((await handle.get()).dead_letters[-1].dead_letter_id, forced=True)
+        await sleep(MINUTE)
+        assert bank.keys
+
+        bank.keys.clear()
+        bank.answer = 200
+        await retry_unforced(rehearsal, handle)
+
+    saga = bank.rehearse(scene, **options)
+
+    assert (saga.state, bank.keys) == (saga_pb2.Saga.STATE_RUNNING, [])
+
+
 def test_compensation_that_needs_a_forgotten_key_waits_for_an_operator():
     """Without a response, the compensation repeats the transfer to learn its id, which would pay twice."""
     bank = Bank(has_lookup=False)
