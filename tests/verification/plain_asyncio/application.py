@@ -1,7 +1,7 @@
 """Turns a program into a user's code: a service with its steps, and a saga function or a declared saga."""
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from grpc import StatusCode
@@ -69,6 +69,11 @@ A "named" step creates a resource: a repeat gets `ALREADY_EXISTS`, and a delete 
 FAILURES = {"StepRejected": "rejected", "StepGivenUp": "given_up"}
 
 
+def without_overtime(retry):
+    """Apply the changelog's upgrade step for a keyed pivot that must be parked after 30 s, as it is in 0.11.0."""
+    return replace(retry, total_timeout=retry.total_timeout or 30 * SECOND)
+
+
 @dataclass
 class Job:
     name: str
@@ -116,6 +121,8 @@ class Application:
         options = {}
         for name in node.options:
             options |= {"lookup": self._find(job)} if name == "lookup" else OPTIONS[name]
+        if node.kind == "pivot" and "key_guarantee" in node.options:
+            options["retry"] = without_overtime(options.get("retry", Retry()))
         if node.saga:
             return self._children[node.name](Event(0)), options | {"compensation": self._recall(job)}
         return step(job), options
@@ -237,9 +244,11 @@ class SagaBackend:
         try:
             await getattr(self._saga, method)(node.step, call, **kind_options, **options)
         except AmendsError as error:  # Release 0.6.0 has no `StepFailed`.
-            if node.is_required or type(error).__name__ not in FAILURES:
+            # Like an `except` clause, this accepts a subclass.
+            outcomes = [FAILURES[kind.__name__] for kind in type(error).__mro__ if kind.__name__ in FAILURES]
+            if node.is_required or not outcomes:
                 raise
-            return FAILURES[type(error).__name__]
+            return outcomes[0]
         return "done"
 
     async def compensate(self, name):

@@ -8,7 +8,7 @@ from collections import Counter
 from tests.verification.plain_asyncio.programs import READS
 
 UNKNOWN_FAULTS = ("lost_request", "lost_reply", "hang")
-REFUSALS = ("ALREADY_EXISTS", "FAILED_PRECONDITION")
+REFUSALS = ("ALREADY_EXISTS", "FAILED_PRECONDITION", "NOT_FOUND")
 
 
 def believes_stale_answer(comparison):
@@ -91,14 +91,6 @@ def called_unproven_child(comparison):
 def warned_of_wait_past_the_pivot(comparison):
     texts = ("began a call although its wait", "when the earlier wait")
     return any(text in report for report in comparison.before.reports for text in texts)
-
-
-def repeated_keyed_pivot(comparison):
-    """Whether the later release made more attempts at a pivot with a declared key than the earlier one."""
-    pivots = (node for node in comparison.program.nodes if node.kind == "pivot")
-    names = {node.name for node in pivots if "key_guarantee" in (node.options or ())}
-    before, after = (sum(each.step in names for each in run.attempts) for run in (comparison.before, comparison.after))
-    return comparison.before.needs_operator and after > before
 
 
 def compensated_after_window(comparison):

@@ -83,12 +83,6 @@ ACCEPTED_SINCE = {
             test="tests/sdk/http/test_old_keys.py::test_compensation_that_needs_a_forgotten_key_waits_for_an_operator",
         ),
         Fix(
-            "A short outage left a keyed pivot unpaid, and the earlier steps reserved, until an operator came.",
-            situations.repeated_keyed_pivot,
-            dict.fromkeys(("state", "reason", "unproven", "needs_operator", "effects", "outcomes", "end_s"), ne),
-            test="tests/sdk/http/test_old_keys.py::test_pivot_with_a_declared_key_outlasts_an_outage",
-        ),
-        Fix(
             "A function went on after a child whose effect could remain.",
             situations.called_unproven_child,
             dict.fromkeys(("state", "reason", "needs_operator", "effects", "outcomes", "end_s"), ne),
