@@ -51,10 +51,12 @@ from rentals import extend, rent, rentals, returned
 
 from amends import SignalRefusedError
 from amends.testing import Rehearsal, run
-from store import store
+from store import open_database, store
 
 
-def test_each_extension_counts_once():
+def test_each_extension_counts_once(tmp_path):
+    open_database(tmp_path / "store.db")  # pytest has deleted the database of the previous test.
+
     async def main():
         async with Rehearsal({"store": [store, rentals]}) as rehearsal:
             handle = await rehearsal.client.start(rent(days=1))
