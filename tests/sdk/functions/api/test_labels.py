@@ -127,6 +127,21 @@ def test_invalid_label_fails_the_run(name):
     assert repr(key) in rehearse(scene, allow_failed_runs=True)
 
 
+@bank.saga(timeout=DAY)
+async def pay_seller(saga: RunningSaga, seller: str, cents: int) -> None:
+    pass
+
+
+def test_input_of_a_function_with_plain_parameters_has_a_field_for_each():
+    async def scene(_, client):
+        handle = await client.start(pay_seller("bakery", 500), saga_id="s")
+        return handle.input((await listed(client))["s"], pay_seller.input_type)
+
+    given = rehearse(scene)
+
+    assert (given.seller, given.cents) == ("bakery", 500)
+
+
 def test_failures_of_one_period_are_listed_with_their_inputs_and_reasons():
     async def scene(rehearsal, client):
         names = ("early", "failed", "aborted", "paid", "late", "open")
