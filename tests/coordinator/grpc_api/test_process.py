@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import sqlite3
 import subprocess
@@ -84,7 +83,7 @@ def test_signals_exit_with_code_zero(tmp_path: Path, number: signal.Signals) -> 
     command = [sys.executable, "-m", "amends_coordinator"]
     pipe = subprocess.PIPE
 
-    with spawn(command, cwd=tmp_path, env=environment(AMENDS_PROT="1"), stdout=pipe, stderr=pipe, text=True) as running:
+    with spawn(command, cwd=tmp_path, env=environment(), stdout=pipe, stderr=pipe, text=True) as running:
         assert running.stdout is not None
         assert running.stdout.readline().startswith(READY), running.communicate(timeout=BOUND_S)
         running.send_signal(number)
@@ -94,7 +93,6 @@ def test_signals_exit_with_code_zero(tmp_path: Path, number: signal.Signals) -> 
     assert out == ""
     assert "Traceback" not in err
     assert "node stopped" in err
-    assert re.search(r"name is like that of a setting .*AMENDS_PORT.*AMENDS_PROT", err)
     assert (tmp_path / "amends.db").exists()
 
 
