@@ -24,11 +24,15 @@ _DIGEST_LENGTH = 8
 
 
 def audit_details(saga_id: SagaId, step: StepName, event_id: str) -> dict[str, object]:
-    """Return what the audit entry of a signal records. The saga's id keeps digests from linking two sagas."""
+    """Return what the audit entry of a signal records."""
     if not event_id:
         return {"step": step}
-    digest = hashlib.sha256(f"{saga_id}\n{event_id}".encode()).hexdigest()
-    return {"step": step, "event_digest": digest[:_DIGEST_LENGTH]}
+    return {"step": step, "event_digest": id_digest(saga_id, event_id)}
+
+
+def id_digest(saga_id: SagaId, signal_id: str) -> str:
+    """The saga's id keeps digests from linking two sagas."""
+    return hashlib.sha256(f"{saga_id}\n{signal_id}".encode()).hexdigest()[:_DIGEST_LENGTH]
 
 
 async def is_repeat(ledger: Ledger, stored: StoredSaga, signal: Signal, *, has_value: bool) -> bool:

@@ -8,7 +8,11 @@ from amends_coordinator.core.operations import reruns
 from amends_coordinator.ports.ledger import UnreadableSagaError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Saga
+    from amends_coordinator.core.model.states import SagaState
     from amends_coordinator.ports.ledger import Ledger, StoredSaga
 
 
@@ -17,6 +21,32 @@ async def latest_run(ledger: Ledger, stored: StoredSaga) -> StoredSaga:
     while rerun := await _rerun_of(ledger, stored.saga):
         stored = rerun
     return stored
+
+
+async def rerun_states(ledger: Ledger, sagas: Sequence[Saga]) -> dict[SagaId, SagaState]:
+    """Return the values of `rerun_state` in the API. The sagas share one read for each level of reruns or parents."""
+    originals = [saga for saga in sagas if reruns.may_have_rerun(saga)]
+    if not originals:
+        return {}
+
+    found = {saga.id: saga for saga in await ledger.load_failures(sorted(set(map(_related_id, originals))))}
+    later_states = await rerun_states(ledger, list(found.values()))
+    states: dict[SagaId, SagaState] = {}
+    for saga in originals:
+        related = found.get(_related_id(saga))
+        if related is None:
+            continue
+        if reruns.is_rerun_of(related, saga):
+            states[saga.id] = later_states.get(related.id, related.state)
+        elif reruns.is_awaited(saga) and related.id in later_states:
+            states[saga.id] = later_states[related.id]
+    return states
+
+
+def _related_id(saga: Saga) -> SagaId:
+    """Return the id of a saga's rerun, or of its parent if only a rerun of that repeats it."""
+    parent = saga.links and saga.links.parent
+    return parent.saga_id if parent and parent.is_awaited else reruns.rerun_id(saga.id)
 
 
 async def shown_rerun_id(ledger: Ledger, saga: Saga) -> str:

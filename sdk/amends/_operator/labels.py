@@ -215,6 +215,14 @@ def work_label(intent: Intent) -> str:
     return "" if is_reply(intent) else intent.method
 
 
+def rerun_label(saga: Saga) -> str:
+    """Say what has become of a listed saga's latest rerun. Return "" if it has none."""
+    if not saga.rerun_state:
+        return ""
+    state = enum_word(Saga.State.DESCRIPTOR, saga.rerun_state).lower().replace("_", " ")
+    return f"rerun: {state}" if saga.rerun_saga_id else f"rerun of its parent: {state}"
+
+
 def awaits_locks(saga: Saga) -> bool:
     return saga.state == Saga.STATE_RUNNING and bool(saga.locks) and not saga.HasField("lock_time")
 

@@ -52,8 +52,8 @@ class Hold:
 class HoldStore(Protocol):
     """Storage for holds. A change commits with its audit entry, and a resend of that entry changes nothing."""
 
-    async def place_hold(self, hold: Hold, audit: AuditEntry) -> None:
-        """Store a hold, unless one with its key exists.
+    async def place_hold(self, hold: Hold, audit: AuditEntry) -> bool:
+        """Store a hold, unless one with its key exists. Return whether this entry has changed anything.
 
         With `after_restore`, an existing hold gets that flag too, and each saga that `must_pause` names is paused. Its
         `paused_time` is the last heartbeat of any node, or its own last write if that is later. A saga that is already

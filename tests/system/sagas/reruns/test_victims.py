@@ -36,8 +36,26 @@ async def test_given_up_follows_a_saga_to_its_latest_rerun(client, cli):
     provider.recover()
     assert "2 sagas: 1 started, 1 already rerun" in await cli("rerun", *outage, "--yes")
     await ended(client, "o~re-run~re-run")
-    assert "2 sagas: 0 started, 2 already rerun" in await cli("rerun", "--given-up", "--yes")
+    assert "0 sagas" in await cli("rerun", "--given-up", "--yes")
     assert provider.charged == ["o~re-run~re-run"]
+
+
+async def test_given_up_family_leaves_the_filter_once_a_rerun_has_committed(client, cli):
+    parent = Saga("parent", input=Order)
+    parent.pivot("child", IMPATIENT(parent.input))
+    provider.is_unreachable = True
+    await roll_back(client, "p", saga=parent)
+    await cli("rerun", "p")
+    await client.handle(parent, "p~re-run").wait()
+    assert len([saga async for saga in client.list(given_up=True)]) == 4
+
+    provider.recover()
+    await cli("rerun", "p~re-run")
+    await client.handle(parent, "p~re-run~re-run").wait()
+    assert "no sagas match" in await cli("list", "--given-up")
+
+    listed = await cli("list", "--state", "compensated")
+    assert listed.count("rerun: committed") == listed.count("rerun of its parent: committed") == 2
 
 
 async def test_allow_unproven_is_not_advised_if_it_would_be_refused_too(client, cli):
