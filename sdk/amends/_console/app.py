@@ -85,7 +85,7 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
         title = "Coordinator unavailable" if status == 503 else HTTPStatus(status).phrase.capitalize()
         if isinstance(error, CoordinatorError) and error.reason == "LEDGER_UNAVAILABLE":
             title = "Ledger unavailable"
-        response = visit.render("error", status, title=title, message=message, temporary=status == 503)
+        response = visit.render("error", status, title=title, message=message, code=status)
 
     if visit.session_id != backend.sessions.id_of(request):
         backend.sessions.set_cookie(response, visit.session_id)
@@ -96,6 +96,8 @@ async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Respons
     token = visit.backend.sessions.tokens.get(visit.session_id, "")
     if not await visit.authenticate(token):
         return visit.redirect(f"/sign-in?{urlencode({'next': visit.url()})}")
+    if acts and visit.api is visit.backend.reader:
+        raise HTTPException(503, "No coordinator answers, so the console can only read the ledger.")
     if acts and not visit.may_act:
         raise HTTPException(403, f"{visit.caller.name} needs the operator role to do this.")
     return await page(visit)

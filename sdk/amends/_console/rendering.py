@@ -11,7 +11,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._operator.diagnosis import assumptions
 from amends._operator.failing import call_title
-from amends._operator.filters import as_filter
+from amends._operator.filters import as_filter, as_value
 from amends._operator.functions import function_notes, late_abort, status_text
 from amends._operator.labels import (
     awaits_locks,
@@ -23,6 +23,7 @@ from amends._operator.labels import (
     letter_advice,
     letter_cause,
     progress_text,
+    rerun_label,
     role_of,
     state_note,
     step_label,
@@ -33,7 +34,7 @@ from amends._operator.payloads import UNPRINTABLE, row_id
 from amends._operator.python_text import one_line
 from amends._operator.summary import has_failed, letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
-from amends._shared.repair import pivot_advice
+from amends._shared.repair import INFORMATIONAL, pivot_advice
 from amends._support.polls import is_polling
 
 
@@ -74,6 +75,7 @@ def environment() -> Environment:
 
     filters: dict[str, Any] = {
         "as_filter": as_filter,
+        "as_value": as_value,
         "assumptions": assumptions,
         "awaits_locks": awaits_locks,
         "call_title": call_title,
@@ -99,6 +101,7 @@ def environment() -> Environment:
         "pretty": pretty,
         "printable": escape,
         "relative": relative,
+        "rerun_label": rerun_label,
         "role_of": role_of,
         "row_id": row_id,
         "some_of": some_of,
@@ -112,4 +115,5 @@ def environment() -> Environment:
     templates.filters.update(filters)
     tests: dict[str, Any] = {"awaiting_retry": awaits_retry, "failing": is_failing, "launch": is_launch}
     templates.tests.update(tests)
+    templates.globals["INFORMATIONAL"] = INFORMATIONAL
     return templates

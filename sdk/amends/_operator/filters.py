@@ -49,7 +49,7 @@ def _set_filter(request: ListSagasRequest, name: str, value: Any, now: datetime)
         names = (state for text in _split(value) for state in states_named(text))
         request.states.extend(read_enums(option, Saga.State.DESCRIPTOR, names))
     elif name == "label":
-        request.labels.update(read_labels(value))
+        request.labels.update({key: _read_value(text) for key, text in read_labels(value).items()})
     elif name == "lock":
         request.lock_name, request.lock_value = _read_lock(value)
     elif name == "parent" and not clean(value):
@@ -66,11 +66,22 @@ def _set_filter(request: ListSagasRequest, name: str, value: Any, now: datetime)
 
 
 def _read_lock(text: str) -> tuple[str, str]:
-    """Parse NAME or NAME=VALUE. The value is taken as it is. An unset shell variable must not select other sagas."""
+    """Parse NAME or NAME=VALUE. An unset shell variable must not select other sagas."""
     name, equals, value = text.partition("=")
+    value = _read_value(value)
     if not name.strip() or (equals and not value):
         raise CommandError(f"Invalid --lock {cut(text)!r}: expected NAME=VALUE or NAME.", exit_code=USAGE)
     return name.strip(), value
+
+
+def _read_value(text: str) -> str:
+    """Return the value of a label or a lock, without the spaces that a paste adds. A JSON string can keep them."""
+    return _read_filter(text) if text.startswith('"') else text.rstrip()
+
+
+def as_value(value: str) -> str:
+    """Return the text that selects exactly this value of a label or a lock."""
+    return value if _read_value(value) == value else json.dumps(value)
 
 
 def letter_filters(values: Mapping[str, str], causes: Iterable[str], cause_option: str) -> ListDeadLettersRequest:

@@ -253,3 +253,5 @@ async def test_hold_mistakes(system):
     assert "no holds" in await system.cli("hold list")
     for scope in ("participant", "definition"):
         assert "check the name" in await system.cli(f"hold place {scope} misspelt --reason x")
+    assert (await system.cli("hold list")).count("matches nothing") == 2
+    assert "already has one" in await system.cli("hold place participant misspelt --reason x", exit_code=1)

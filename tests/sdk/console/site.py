@@ -6,9 +6,19 @@ from dataclasses import dataclass
 
 import httpx
 
-from amends import CompensationFailed, ParticipantServer, Rejected, Retry, Saga, TryLater, current_step, method
+from amends import (
+    CompensationFailed,
+    ParticipantServer,
+    Rejected,
+    Retry,
+    Saga,
+    TryLater,
+    current_step,
+    method,
+)
 from amends._console.config import Config
 from amends._console.server import serve_console
+from amends.participant.errors import OutcomeUnknownError
 from amends.v1.saga_service_pb2 import CommitSagaRequest, OpenSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.support.security import CARD, Site, Store, Vault
@@ -42,10 +52,13 @@ class FlakyVault(Vault):
     def __init__(self):
         self.undone = []
         self.is_down = False
+        self.loses_replies = False
 
     async def Store(self, request, context):
         if self.is_down:
             raise TryLater(MARKUP)
+        if self.loses_replies:
+            raise OutcomeUnknownError("the reply was lost")
         if request.owner == "rejected":
             raise Rejected(MARKUP)
         return await super().Store(request, context)

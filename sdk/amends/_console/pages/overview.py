@@ -18,14 +18,19 @@ from amends._console.pages.registry import participant_facts, queue_statistics
 from amends._console.rollbacks import recent_rollbacks
 from amends._console.search import find_sagas
 from amends._console.visit import Visit
+from amends._operator.connection import Connection
 from amends._operator.errors import CommandError
 from amends._operator.failing import failing_heading
-from amends._operator.letter_groups import by_cause
+from amends._operator.holds import unmatched_holds
+from amends._operator.letter_groups import LetterGroup, by_cause
 from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest, ListDeadLettersRequest
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
 PERIODS = {"5m": (30, 10), "1h": (30, 120), "24h": (24, 3_600), "7d": (28, 21_600), "30d": (30, 86_400)}
 """The number of buckets in each period, and their length in seconds."""
+
+SHOWN_GROUPS = 3
+"""The template shows this many groups of dead letters, and this many holds."""
 
 STALLED_S = 300
 """The template repeats this time in its text and its link."""
@@ -57,6 +62,9 @@ async def overview(visit: Visit) -> Response:
     found, rollbacks = await asyncio.gather(current, recent_rollbacks(api, edges[0]))
     statistics, letters, stalled, (offline, function_names), holds, calls = found
 
+    groups = by_cause(letters.groups)
+    letter_errors = await asyncio.gather(*(_oldest_error(api, group) for group in groups[:SHOWN_GROUPS]))
+
     still_since_s = time.time() - STILL_S
     rows = sorted(statistics.definitions, key=lambda row: -sum(row.committed_counts) - sum(row.compensated_counts))
     return visit.render(
@@ -67,12 +75,14 @@ async def overview(visit: Visit) -> Response:
         rows=rows,
         committed=[sum(row.committed_counts[bucket] for row in rows) for bucket in range(count)],
         compensated=[sum(row.compensated_counts[bucket] for row in rows) for bucket in range(count)],
-        groups=by_cause(letters.groups),
+        groups=groups,
+        letter_errors=letter_errors,
         stalled=stalled,
         rollbacks=rollbacks,
         offline=offline,
         function_names=function_names,
         holds=holds,
+        unmatched=await unmatched_holds(api, holds[:SHOWN_GROUPS]),
         failing_methods=[
             (failing_heading(failing, function_names.get(failing.method, "")), failing)
             for failing in calls.failing_methods
@@ -81,3 +91,16 @@ async def overview(visit: Visit) -> Response:
         # `progress_time` is unset under a hold, or if no call waits for a slot.
         still_queues=[queue for queue in calls.queues if 0 < queue.progress_time.seconds <= still_since_s],
     )
+
+
+async def _oldest_error(api: Connection, group: LetterGroup) -> str:
+    request = ListDeadLettersRequest(
+        method=group.method,
+        without_method=not group.method,
+        reasons=[f"REASON_{group.reason}"],
+        last_status_code=group.status_code,
+        error_reason=group.error_reason,
+        page_size=1,
+    )
+    page = await api.call(api.operator.ListDeadLetters, request)
+    return "".join(letter.last_error for letter in page.dead_letters)

@@ -8,18 +8,24 @@ from amends._console.forms import ACTOR, confirm, read_rate
 from amends._console.pages.sagas import list_request, require_known_filters
 from amends._console.visit import Visit
 from amends._operator.bulk import Job
+from amends._operator.errors import CommandError
+from amends._operator.labels import is_failing
 from amends._operator.retries import RETRY_RATE_PER_S, BulkRetry
 from amends.v1.operator_service_pb2 import RunSagaNowRequest
 
 
 async def retry_one(visit: Visit) -> Response:
-    saga_id = (await visit.api.get(visit.request.path_params["id"])).saga_id
+    saga = await visit.api.get(visit.request.path_params["id"])
+    saga_id = saga.saga_id
+    total = sum(map(is_failing, saga.intents))
 
     async def apply(reason: str) -> None:
+        if not total:
+            raise CommandError("No call of this saga is failing any more, so nothing was retried.")
         request = RunSagaNowRequest(saga_id=saga_id, reason=reason, claimed_actor=ACTOR, failed_calls_only=True)
         await visit.api.call_once(visit.api.operator.RunSagaNow, request)
 
-    return await confirm(visit, "run_now", apply, back=f"/sagas/{saga_id}", saga_id=saga_id)
+    return await confirm(visit, "run_now", apply, back=f"/sagas/{saga_id}", saga_id=saga_id, total=total)
 
 
 async def retry_matching(visit: Visit) -> Response:

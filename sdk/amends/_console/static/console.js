@@ -37,6 +37,16 @@ document.addEventListener("keydown", (event) => {
   previousKey = event.key;
 });
 
+// A link that changes a form's options loads the form again, and must not lose the typed reason.
+document.addEventListener("click", ({ target }) => {
+  const link = target.closest("form.dialog a");
+  if (link?.pathname === location.pathname) sessionStorage.setItem("reason", all("[name=reason]")[0]?.value ?? "");
+});
+document.addEventListener("DOMContentLoaded", () => {
+  for (const field of all("[name=reason]")) field.value ||= sessionStorage.getItem("reason") ?? "";
+  sessionStorage.removeItem("reason");
+});
+
 // A double click must not send a command twice.
 document.addEventListener("submit", ({ target, submitter }) => {
   if (target.method === "post" && submitter) submitter.disabled = true;

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Annotated
+from uuid import uuid4
 
 import typer
 from google.protobuf.json_format import MessageToJson
@@ -11,13 +13,12 @@ from rich.text import Text
 
 from amends._operator.errors import CommandError
 from amends._operator.filters import read_enum
+from amends._operator.holds import unmatched_holds
 from amends._shared.formats import cut, enum_word, instant
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
 from amends.cli.options import Reason, command_group, login_name, trimmed
 from amends.cli.render.show import columns, print_lines
 from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest
-from amends.v1.registry_service_pb2 import ListParticipantsRequest
-from amends.v1.saga_service_pb2 import ListSagasRequest
 
 Scope = Annotated[str, typer.Argument(metavar="SCOPE", help="participant, definition or everything.")]
 Target = Annotated[
@@ -29,14 +30,20 @@ hold_commands = command_group("Pause and resume calls to participants.")
 
 @hold_commands.command()
 def place(scope: Scope, name: Target = "", *, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
-    """Pause calls on every node. Held calls spend no retry budget, but saga timeouts keep running."""
+    """Pause calls on every node. Held calls spend no retry budget, but saga timeouts keep running.
+
+    If the target already has a hold, the command says whose it is and exits with 1.
+    """
     request = PlaceHoldRequest(
-        scope=read_enum("SCOPE", Hold.Scope.DESCRIPTOR, scope), target=name, reason=reason, claimed_actor=login_name()
+        scope=read_enum("SCOPE", Hold.Scope.DESCRIPTOR, scope),
+        target=name,
+        reason=reason,
+        claimed_actor=login_name(),
+        request_id=uuid4().hex,
     )
     hold = call(coordinator, lambda api: api.operator.PlaceHold, request).hold
     typer.echo(f"{_subject(hold)} is on hold since {instant(hold.create_time)}: {cut(hold.reason, 512)}")
-    if name and not asyncio.run(_is_in_use(coordinator, hold)):
-        typer.echo(f"warning: {_subject(hold)} is not in use; check the name", err=True)
+    _warn_of_unmatched(coordinator, [hold])
     typer.echo(f"next: `amends hold release {_subject(hold)}`", err=True)
 
 
@@ -46,7 +53,11 @@ def release(
 ) -> None:
     """Remove a hold. Its calls resume unless another hold covers them."""
     request = ReleaseHoldRequest(
-        scope=read_enum("SCOPE", Hold.Scope.DESCRIPTOR, scope), target=name, reason=reason, claimed_actor=login_name()
+        scope=read_enum("SCOPE", Hold.Scope.DESCRIPTOR, scope),
+        target=name,
+        reason=reason,
+        claimed_actor=login_name(),
+        request_id=uuid4().hex,
     )
     if not call(coordinator, lambda api: api.operator.ReleaseHold, request).released:
         raise CommandError(f"There is no hold on {_subject(request)}.", "List holds with `amends hold list`.")
@@ -64,18 +75,19 @@ def list_holds(
         typer.echo(MessageToJson(response, always_print_fields_with_no_presence=True))
     elif response.holds:
         print_lines(columns(["HOLD", "SINCE", "BY", "REASON"], [*map(_cells, response.holds)]))
+        _warn_of_unmatched(coordinator, response.holds)
     else:
         typer.echo("no holds", err=True)
 
 
-async def _is_in_use(coordinator: str, hold: Hold) -> bool:
-    """A hold on a misspelt name is valid but pauses nothing."""
+async def _unmatched(coordinator: str, holds: Sequence[Hold]) -> list[Hold]:
     async with connect(coordinator) as api:
-        if hold.scope == Hold.SCOPE_DEFINITION:
-            page = await api.call(api.sagas.ListSagas, ListSagasRequest(definition_name=hold.target, page_size=1))
-            return bool(page.sagas)
-        pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest())
-        return hold.target in [participant.name async for page in pages for participant in page.participants]
+        return await unmatched_holds(api, holds)
+
+
+def _warn_of_unmatched(coordinator: str, holds: Sequence[Hold]) -> None:
+    for hold in asyncio.run(_unmatched(coordinator, holds)):
+        typer.echo(f"warning: the hold on {_subject(hold)} matches nothing; check the name", err=True)
 
 
 def _subject(hold: Hold | ReleaseHoldRequest) -> str:
