@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import time
+from functools import partial
+from operator import contains
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -113,7 +115,11 @@ def environment() -> Environment:
         "word": word,
     }
     templates.filters.update(filters)
-    tests: dict[str, Any] = {"awaiting_retry": awaits_retry, "failing": is_failing, "launch": is_launch}
+    tests: dict[str, Any] = {
+        "awaiting_retry": awaits_retry,
+        "failing": is_failing,
+        "informational": partial(contains, INFORMATIONAL),
+        "launch": is_launch,
+    }
     templates.tests.update(tests)
-    templates.globals["INFORMATIONAL"] = INFORMATIONAL
     return templates

@@ -8,31 +8,11 @@ from playwright.async_api import expect
 from amends import Retry, Saga
 from amends.v1.operator_service_pb2 import TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.sdk.console.browsing import confirm, follow, shows_markup_as_text, sign_in
 from tests.sdk.console.site import MARKUP, Forget, Note, submit, waiting
 from tests.support.security import Store
 
 pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
-
-
-async def sign_in(page, site, role, path="/"):
-    await page.goto(path)
-    await page.get_by_label("Token").fill(site.tokens[role])
-    await page.get_by_role("button", name="Sign in").click()
-    await page.wait_for_url(path)
-
-
-async def follow(page, name):
-    await page.get_by_role("link", name=name, exact=True).click()
-
-
-async def confirm(page, button):
-    await page.get_by_label("Reason").fill(MARKUP)
-    await page.get_by_role("button", name=button).click()
-
-
-async def shows_markup_as_text(page):
-    await expect(page.locator("main")).to_contain_text(MARKUP)
-    assert await page.locator(".planted").count() == 0
 
 
 async def test_operator_finds_a_failed_saga_and_retries_it(page, site):

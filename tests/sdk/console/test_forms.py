@@ -20,8 +20,8 @@ from amends._operator.connection import Connection
 from amends.errors import CoordinatorUnavailableError
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from tests.sdk.console.browsing import confirm, follow, shows_markup_as_text, sign_in
 from tests.sdk.console.site import MARKUP, Forget, Note, running_site
-from tests.sdk.console.test_browser import confirm, follow, shows_markup_as_text, sign_in
 from tests.support.security import Store
 
 pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

@@ -24,6 +24,7 @@ from amends._operator.failing import failing_heading
 from amends._operator.holds import unmatched_holds
 from amends._operator.letter_groups import LetterGroup, by_cause
 from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest, ListDeadLettersRequest
+from amends.v1.saga_pb2 import DeadLetter
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
 PERIODS = {"5m": (30, 10), "1h": (30, 120), "24h": (24, 3_600), "7d": (28, 21_600), "30d": (30, 86_400)}
@@ -97,7 +98,7 @@ async def _oldest_error(api: Connection, group: LetterGroup) -> str:
     request = ListDeadLettersRequest(
         method=group.method,
         without_method=not group.method,
-        reasons=[f"REASON_{group.reason}"],
+        reasons=[DeadLetter.Reason.Value(f"REASON_{group.reason}")],
         last_status_code=group.status_code,
         error_reason=group.error_reason,
         page_size=1,

@@ -135,7 +135,7 @@ async def test_the_consoles_advice_ends_a_saga_whose_pivot_hangs(node, operator,
     page = await submit(browser, await form(browser, "Abort"))
     assert "Abort pending" in page.text
 
-    for command in re.findall("`amends (.*?)`", page.text):
+    for command in re.findall("<code>amends (.*?)</code>", page.text):
         await cli(command)
     assert not (await operator.wait_for_state("COMPENSATED")).attention_required
 
