@@ -27,12 +27,12 @@ def held_back(*, pivot: bool = False, findable: bool = False) -> Timeline:
     """Two steps, of which the second times out. With a barrier its compensation needs no `by_key`."""
     saga = timeline("f03")
     first = saga.step("a", GUARDED.do(name="a"), timeout=ATTEMPT)
-    first.compensated_by(GUARDED.undo(effect_id=first.response.effect_id))
+    first.compensated_by(GUARDED.undo(name="a", effect_id=first.response.effect_id))
     if pivot:
         second = saga.pivot("b", GUARDED.do(name="b"), timeout=SILENT, retry=SHORT)
     else:
         second = saga.step("b", GUARDED.do(name="b"), timeout=SILENT, retry=SHORT)
-        second.compensated_by(GUARDED.undo(effect_id=second.response.effect_id))
+        second.compensated_by(GUARDED.undo(name="b", effect_id=second.response.effect_id))
     if findable:
         second.looked_up_by(GUARDED.find(name="b"), timeout=ATTEMPT)
     return saga
