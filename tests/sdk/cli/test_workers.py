@@ -39,6 +39,9 @@ def test_workers_share_a_port_restart_and_stop(postgres_ledger, runner):
         result = runner.invoke(app, ["node", "list", "--coordinator", address, *options])
         return result.stdout if result.exit_code == 0 else ""
 
+    def states():
+        return [line.split()[1] for line in listed().splitlines()]
+
     with serving(postgres_ledger) as supervisor:
         address = supervisor.stdout.readline().removeprefix("listening on ").strip()
         assert sorted(node["nodeId"][:5] for node in json.loads(listed("--json"))["nodes"]) == ["web-0", "web-1"]
@@ -47,8 +50,9 @@ def test_workers_share_a_port_restart_and_stop(postgres_ledger, runner):
 
         os.kill(worker_pids(supervisor)[0], signal.SIGTERM)
         eventually_blocking(lambda: listed("--all").count("web-") == 3, what="the worker restarts", bound_s=90)
-        assert [line.split()[1] for line in listed().splitlines()] == ["STATE", "active", "active"]
-        assert listed("--all").count("fenced") == 1
+        # A connection may still reach the worker that is leaving the shared port.
+        eventually_blocking(lambda: states() == ["STATE", "active", "active"], what="both workers are active")
+        eventually_blocking(lambda: listed("--all").count("fenced") == 1, what="the old worker is fenced")
 
         supervisor.terminate()
         assert supervisor.stdout.read() == ""
