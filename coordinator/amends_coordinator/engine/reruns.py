@@ -8,7 +8,7 @@ from amends_coordinator.core.operations import reruns
 from amends_coordinator.ports.ledger import UnreadableSagaError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Saga
@@ -25,22 +25,26 @@ async def latest_run(ledger: Ledger, stored: StoredSaga) -> StoredSaga:
 
 async def rerun_states(ledger: Ledger, sagas: Sequence[Saga]) -> dict[SagaId, SagaState]:
     """Return the values of `rerun_state` in the API. The sagas share one read for each level of reruns or parents."""
-    originals = [saga for saga in sagas if reruns.may_have_rerun(saga)]
-    if not originals:
-        return {}
+    known = {saga.id: saga for saga in sagas}
+    level = sagas
+    while ids := {_related_id(saga) for saga in level if reruns.may_have_rerun(saga)} - known.keys():
+        level = await ledger.load_failures(sorted(ids))
+        known |= {saga.id: saga for saga in level}
 
-    found = {saga.id: saga for saga in await ledger.load_failures(sorted(set(map(_related_id, originals))))}
-    later_states = await rerun_states(ledger, list(found.values()))
-    states: dict[SagaId, SagaState] = {}
-    for saga in originals:
-        related = found.get(_related_id(saga))
-        if related is None:
-            continue
+    latest = {saga.id: _latest_rerun(saga, known) for saga in sagas}
+    return {saga_id: rerun.state for saga_id, rerun in latest.items() if rerun is not None}
+
+
+def _latest_rerun(saga: Saga, known: Mapping[SagaId, Saga]) -> Saga | None:
+    """Go up through the parents that await a saga, and then along the reruns. A script may make very many of those."""
+    latest = None
+    while reruns.may_have_rerun(saga) and (related := known.get(_related_id(saga))):
         if reruns.is_rerun_of(related, saga):
-            states[saga.id] = later_states.get(related.id, related.state)
-        elif reruns.is_awaited(saga) and related.id in later_states:
-            states[saga.id] = later_states[related.id]
-    return states
+            latest = related
+        elif not reruns.is_awaited(saga):
+            break
+        saga = related
+    return latest
 
 
 def _related_id(saga: Saga) -> SagaId:

@@ -1,5 +1,6 @@
 """The audit log shows a signal's value, but stores none."""
 
+import base64
 import json
 from datetime import timedelta
 
@@ -42,10 +43,16 @@ def masked(voter):
     return {"voter": voter, "pin": "[REDACTED]"}
 
 
-@pytest.fixture
-async def client(tmp_path):
-    async with amends.embedded(f"sqlite:///{tmp_path}/ledger.db", services=[shop]) as embedded:
+@pytest.fixture(params=["plain", "encrypted"])
+async def client(tmp_path, request):
+    keys = tmp_path / "keys"
+    keys.write_text(f"one {base64.b64encode(bytes(range(32))).decode()}\n")
+    settings = {"encryption_key_file": str(keys)} if request.param == "encrypted" else {}
+    async with amends.embedded(f"sqlite:///{tmp_path}/ledger.db", services=[shop], settings=settings) as embedded:
         yield embedded
+
+    if settings:
+        assert not any(b"canary-pin" in file.read_bytes() for file in tmp_path.glob("ledger.db*"))
 
 
 @pytest.fixture
