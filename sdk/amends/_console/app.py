@@ -93,9 +93,13 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
 
 
 async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Response:
-    token = visit.backend.sessions.tokens.get(visit.session_id, "")
-    if not await visit.authenticate(token):
+    if "token" in visit.form:
+        await _start_session(visit)
+    elif not await visit.authenticate(visit.backend.sessions.tokens.get(visit.session_id, "")):
+        if "reason" in visit.form:  # A redirect would lose the text. The error page keeps it, and asks for a token.
+            raise HTTPException(401, "Your sign-in has expired.")
         return visit.redirect(f"/sign-in?{urlencode({'next': visit.url()})}")
+
     if acts and visit.api is visit.backend.reader:
         raise HTTPException(503, "No coordinator answers, so the console can only read the ledger.")
     if acts and not visit.may_act:
@@ -107,20 +111,28 @@ async def _sign_in(visit: Visit) -> Response:
     if not visit.submitted:
         return visit.render("sign_in", error="")
 
-    token = visit.form.get("token", "")
+    try:
+        await _start_session(visit)
+    except HTTPException as error:
+        return visit.render("sign_in", error.status_code, error=error.detail)
     target = visit.query.get("next", "")
+    return visit.redirect(target if LOCAL_PATH.fullmatch(target) else "/")
+
+
+async def _start_session(visit: Visit) -> None:
+    """Sign in with the form's token."""
+    token = visit.form.get("token", "")
     try:
         Credentials(token=token)  # checks that the token is a valid header value
     except CredentialsError as error:
-        return visit.render("sign_in", 401, error=f"The console cannot send this token: {error}.")
+        raise HTTPException(401, f"The console cannot send this token: {error}.") from error
     if not await visit.authenticate(token):
-        return visit.render("sign_in", 401, error="The coordinator did not accept this token. It may have expired.")
+        raise HTTPException(401, "The coordinator did not accept this token. It may have expired.")
 
     tokens = visit.backend.sessions.tokens
     tokens.pop(visit.session_id, None)
     visit.session_id = secrets.token_urlsafe(32)  # a new id prevents session fixation
     tokens[visit.session_id] = token
-    return visit.redirect(target if LOCAL_PATH.fullmatch(target) else "/")
 
 
 async def _sign_out(visit: Visit) -> Response:

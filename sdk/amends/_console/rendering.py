@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from functools import partial
-from operator import contains
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -32,11 +30,12 @@ from amends._operator.labels import (
     unheld_label,
     waiters_label,
 )
+from amends._operator.letter_groups import repairs
 from amends._operator.payloads import UNPRINTABLE, row_id
 from amends._operator.python_text import one_line
 from amends._operator.summary import has_failed, letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
-from amends._shared.repair import INFORMATIONAL, pivot_advice
+from amends._shared.repair import pivot_advice
 from amends._support.polls import is_polling
 
 
@@ -103,6 +102,7 @@ def environment() -> Environment:
         "pretty": pretty,
         "printable": escape,
         "relative": relative,
+        "repairs": repairs,
         "rerun_label": rerun_label,
         "role_of": role_of,
         "row_id": row_id,
@@ -115,11 +115,6 @@ def environment() -> Environment:
         "word": word,
     }
     templates.filters.update(filters)
-    tests: dict[str, Any] = {
-        "awaiting_retry": awaits_retry,
-        "failing": is_failing,
-        "informational": partial(contains, INFORMATIONAL),
-        "launch": is_launch,
-    }
+    tests: dict[str, Any] = {"awaiting_retry": awaits_retry, "failing": is_failing, "launch": is_launch}
     templates.tests.update(tests)
     return templates

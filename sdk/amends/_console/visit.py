@@ -93,9 +93,10 @@ class Visit:
             body += chunk
             if len(body) > MAX_FORM_BYTES:
                 raise HTTPException(413, "The form is larger than 4 MiB. Use the command line for this payload.")
-        self.form = QueryParams(bytes(body))
-        if not self.backend.sessions.is_csrf_token(self.session_id, self.form.get("csrf", "")):
+        form = QueryParams(bytes(body))
+        if not self.backend.sessions.is_csrf_token(self.session_id, form.get("csrf", "")):
             raise HTTPException(403, "The form has expired or came from another site. Reload it and try again.")
+        self.form = form  # Error pages show these fields again, so they must not be forged ones.
 
     async def authenticate(self, token: str) -> bool:
         """Ask the coordinator who holds the token. Return False if the user must sign in."""

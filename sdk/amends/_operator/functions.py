@@ -22,6 +22,7 @@ class Details:
     Attributes:
         values: By step, the text of a signal's value, or the fields of a reply.
         audit: The saga's newest audit entries. Only they record a late abort, or that a signal was a question.
+            A rerun also has the entry of its original that started it.
     """
 
     values: Mapping[str, Any] = field(default_factory=dict[str, Any])

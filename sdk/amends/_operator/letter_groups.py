@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from amends._shared.formats import enum_word, micros
-from amends._shared.repair import KEY_REUSED, cause_name
+from amends._shared.repair import INFORMATIONAL, KEY_REUSED, cause_name
 from amends.v1.saga_pb2 import DeadLetter
 
 if TYPE_CHECKING:
@@ -53,6 +53,21 @@ class LetterGroup:
         if self.method:
             return self.method.rpartition(".")[2]
         return "client effects" if self.reason in _EFFECT_REASONS else "whole sagas"
+
+
+def repairs(subject: DeadLetter | LetterGroup) -> tuple[str, ...]:
+    """Return the commands that suit this kind of dead letter. The coordinator refuses the other one."""
+    if isinstance(subject, LetterGroup):
+        reason, has_call = subject.reason, any(subject.steps)
+    else:
+        reason, has_call = enum_word(DeadLetter.Reason.DESCRIPTOR, subject.reason), bool(subject.step)
+
+    if reason in ("UNREADABLE", "DRIVER_FAILED"):
+        return ("retry",)
+    # After a restore, the outcome of a whole saga may be unknown.
+    if reason in INFORMATIONAL or (reason == "OUTCOME_UNKNOWN" and not (has_call or subject.method)):
+        return ("resolve",)
+    return ("retry", "resolve")
 
 
 def by_cause(detailed: Iterable[DeadLetterGroup]) -> list[LetterGroup]:

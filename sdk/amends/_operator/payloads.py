@@ -232,13 +232,19 @@ class SagaEncoder:
 
     async def details(self, saga: Saga) -> Details:
         """Read a saga's signals, and its audit entries if they can matter and the caller may list them."""
-        audit: Sequence[AuditEntry] = ()
-        if saga.function or saga.point_of_no_return_passed:
-            list_entries = OperatorServiceStub(self._api.channel).ListAuditEntries
-            with suppress(CoordinatorError):
-                page = await self._api.call(list_entries, ListAuditEntriesRequest(saga_id=saga.saga_id))
-                audit = page.audit_entries
-        return Details(await self.signal_values(saga), audit)
+        audit = await self._audit_entries(saga.saga_id) if saga.function or saga.point_of_no_return_passed else ()
+        return Details(await self.signal_values(saga), [*audit, *await self.rerun_entries(saga)])
+
+    async def rerun_entries(self, saga: Saga) -> list[AuditEntry]:
+        """Return the audit entry of the command that started a rerun, if there is one. It belongs to the original."""
+        entries = await self._audit_entries(saga.original_saga_id) if saga.original_saga_id else ()
+        return [entry for entry in entries if entry.verb == "RerunSaga"]
+
+    async def _audit_entries(self, saga_id: str) -> Sequence[AuditEntry]:
+        list_entries = OperatorServiceStub(self._api.channel).ListAuditEntries
+        with suppress(CoordinatorError):
+            return (await self._api.call(list_entries, ListAuditEntriesRequest(saga_id=saga_id))).audit_entries
+        return ()
 
     async def signal_values(self, saga: Saga) -> dict[str, Json]:
         """Return the small signals and replies of a saga function, by step. A signal without a value is left out."""

@@ -1,5 +1,6 @@
 """The deployment under test. Every free-text field of its sagas holds markup."""
 
+import asyncio
 import re
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -53,8 +54,11 @@ class FlakyVault(Vault):
         self.undone = []
         self.is_down = False
         self.loses_replies = False
+        self.may_answer = asyncio.Event()
+        self.may_answer.set()
 
     async def Store(self, request, context):
+        await self.may_answer.wait()
         if self.is_down:
             raise TryLater(MARKUP)
         if self.loses_replies:

@@ -16,10 +16,13 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from amends import Committed, Retry, Saga
+from amends._console.pages import commands
+from amends._console.visit import Visit
 from amends._operator.connection import Connection
 from amends.errors import CoordinatorUnavailableError
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_pb2 import DeadLetter
 from tests.sdk.console.browsing import confirm, follow, shows_markup_as_text, sign_in
 from tests.sdk.console.site import MARKUP, Forget, Note, running_site
 from tests.support.security import Store
@@ -61,6 +64,12 @@ async def on_call_hold(site):
             yield
         finally:
             await operator.ReleaseHold(pb.ReleaseHoldRequest(**hold))
+
+
+async def is_down(*_, **__):
+    raise CoordinatorUnavailableError(
+        "no coordinator answers", reason="NO_COORDINATOR", status_code=grpc.StatusCode.UNAVAILABLE
+    )
 
 
 async def shows(page, text, name):
@@ -172,6 +181,7 @@ async def test_given_up_saga_needs_no_attention_once_its_rerun_has_committed(pag
 
     await page.goto("/")
     await expect(page.locator(".attention")).not_to_contain_text("1 given up")
+    await shows(page, "Rollbacks in the last", "rollbacks")
     await page.goto("/sagas?state=compensated")
     await shows(page, "Rerun: committed", "rerun-row")
     await follow(page, "Rerun: committed")
@@ -215,11 +225,6 @@ async def test_pasted_label_matches_and_a_tag_selects_its_exact_value(page, site
 
 
 async def test_signal_keeps_its_text_through_an_outage(page, site, monkeypatch):
-    async def is_down(*_, **__):
-        raise CoordinatorUnavailableError(
-            "no coordinator answers", reason="NO_COORDINATOR", status_code=grpc.StatusCode.UNAVAILABLE
-        )
-
     handle = await site.sagas.start(gift, Note([]), saga_id="patient")
     await sign_in(page, site, "operator", "/sagas/patient/signal?step=approval")
     await page.get_by_label("Payload").fill('{"approved": true}')
@@ -257,6 +262,10 @@ async def test_dead_letters_say_what_failed_and_how_it_was_resolved(page, site):
     await shows(page, "1 dead letter", "overview")
 
     await page.goto("/dead-letters")
+    await shows(page, "Retry group", "dead-letters")
+    await page.set_viewport_size(PHONE)
+    assert await page.locator("main .scroll").evaluate_all("all => all.every(e => e.scrollWidth <= e.clientWidth)")
+
     await page.get_by_label("Cause").fill("refsed")
     await page.keyboard.press("Enter")
     await shows(page, "Invalid cause", "invalid-filter")
@@ -272,3 +281,104 @@ async def test_dead_letters_say_what_failed_and_how_it_was_resolved(page, site):
     await page.goto("/sagas/stuck")
     await shows(page, "resolved: undone by hand", "resolved")
     await shows_markup_as_text(page)
+
+
+async def test_form_outlives_its_sign_in(page, site, monkeypatch):
+    authenticate = Visit.authenticate
+
+    async def with_expired_operator(visit, token):
+        return await authenticate(visit, site.tokens["expired"] if token == site.tokens["operator"] else token)
+
+    handle = await site.sagas.start(gift, Note([]), saga_id="late")
+    await sign_in(page, site, "operator", "/sagas/late/signal?step=approval")
+    await page.get_by_label("Payload").fill('{"approved": true}')
+    monkeypatch.setattr(Visit, "authenticate", with_expired_operator)
+    await confirm(page, "Send signal")
+    await shows(page, "Your sign-in has expired", "expired")
+
+    for token, error in (("a-mistyped-token", "did not accept"), (site.tokens["viewer"], "needs the operator role")):
+        await page.get_by_label("Token").fill(token)
+        await page.keyboard.press("Enter")
+        await expect(page.get_by_role("alert")).to_contain_text(error)
+        assert token not in await page.content()
+
+    await page.get_by_label("Token").fill(site.issuer.sign(sub="ada"))
+    await page.keyboard.press("Enter")
+    entry = page.get_by_role("row", name="SignalSaga")
+    for text in ('{"approved": true}', "jwt:ada", MARKUP):
+        await expect(entry).to_contain_text(text)
+    await handle.result()
+
+
+async def test_forged_form_is_not_offered_for_another_try(site):
+    async with site.http("operator") as client:
+        response = await client.post("/holds/new", data={"csrf": "x", "scope": "everything", "reason": "forged"})
+    assert response.status_code == 403
+    assert "forged" not in response.text
+
+
+async def test_force_can_be_withdrawn_on_an_error_page(page, site, monkeypatch):
+    await site.fail("forced")
+    await sign_in(page, site, "operator", "/sagas/forced")
+    await follow(page, "Retry")
+    await page.get_by_label("Retry even if").check()
+    with monkeypatch.context() as outage:
+        outage.setattr(Connection, "call_once", is_down)
+        await confirm(page, "Retry call")
+        await shows(page, "Coordinator unavailable", "forced")
+
+    await page.get_by_label("Retry even if").uncheck()
+    await page.get_by_role("button", name="Try again").click()
+    await expect(page.get_by_role("row", name="RetryDeadLetter")).to_contain_text('"forced": false')
+
+
+async def test_rerun_warns_of_an_abort_that_came_while_its_form_was_open(page, site):
+    site.vault.loses_replies = True
+    handle = await site.sagas.start(impatient, Note([]), saga_id="unwanted")
+    await handle.wait()
+    site.vault.loses_replies = False
+
+    await sign_in(page, site, "operator", "/sagas/unwanted/rerun?allow_unproven=on")
+    await handle.abort("the customer cancelled")
+    await confirm(page, "Rerun saga")
+    await shows(page, "A customer may have cancelled it", "unwanted")
+    assert not (await site.sagas.get("unwanted")).rerun_saga_id
+
+    await confirm(page, "Rerun saga")
+    await expect(page.locator("h1")).to_contain_text("unwanted~re-run")
+
+
+async def test_running_pivot_gets_no_advice_to_terminate(page, site):
+    site.vault.may_answer.clear()
+    try:
+        await sign_in(page, site, "operator")
+        handle = await site.sagas.start(paying, Note([]), saga_id="healthy")
+        await page.goto("/sagas/healthy")
+        await expect(page.locator("main")).to_contain_text("past its point of no return")
+        assert "terminate" not in await page.locator("main").inner_text()
+    finally:
+        site.vault.may_answer.set()
+    await handle.result()
+
+
+@pytest.mark.parametrize(
+    ("reason", "step", "retry_text", "resolve_text"),
+    [
+        ("UNREADABLE", "", "loads the saga again", "cannot be resolved"),
+        ("DRIVER_FAILED", "", "loads the saga again", "cannot be resolved"),
+        ("ABORT_TOO_LATE", "", "no call to retry", "no call to settle"),
+        ("LATE_REPORT", "keep", "no call to retry", "no call to settle"),
+        ("TIMED_OUT", "amends_run", "no call to retry", "no call to settle"),
+        ("OUTCOME_UNKNOWN", "", "no call to retry", "no call to settle"),
+        ("OUTCOME_UNKNOWN", "keep", "repeats the call", "What did you find?"),
+    ],
+)
+async def test_forms_suit_the_kind_of_dead_letter(page, site, monkeypatch, *, reason, step, retry_text, resolve_text):
+    async def open_letter(_):
+        return DeadLetter(saga_id="odd", step=step, reason=f"REASON_{reason}", last_error=MARKUP)
+
+    monkeypatch.setattr(commands, "_open_letter", open_letter)
+    await sign_in(page, site, "operator", "/sagas/odd/retry")
+    await shows(page, retry_text, f"retry-{reason}-{step}")
+    await page.goto("/sagas/odd/resolve")
+    await shows(page, resolve_text, f"resolve-{reason}-{step}")

@@ -65,7 +65,7 @@ async def release(visit: Visit) -> Response:
     hold = holds.get((request.scope, request.target))
 
     async def apply(reason: str) -> None:
-        if hold and visit.form.get("placed") != hold.create_time.ToJsonString():
+        if hold and visit.form.get("seen") != hold.create_time.ToJsonString():
             raise CommandError("The hold that you saw has been released, and this is a new one. Review it first.")
         request.reason = reason
         if not (hold and (await visit.api.call(visit.api.operator.ReleaseHold, request)).released):

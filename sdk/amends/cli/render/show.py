@@ -162,7 +162,7 @@ def saga_tree(
     texts = texts or {}
     for line in (
         *function_lines(saga, texts),
-        *_link_lines(saga),
+        *_link_lines(saga, audit),
         *_queue_line(saga),
         *_lock_lines(saga),
         *_notes(saga),
@@ -253,12 +253,16 @@ def function_lines(saga: Saga, texts: Texts) -> Iterator[Text]:
         yield Text(f"{title}: {escape(text)}", BUSY)
 
 
-def _link_lines(saga: Saga) -> Iterator[Text]:
+def _link_lines(saga: Saga, audit: Sequence[AuditEntry]) -> Iterator[Text]:
     if saga.parent_saga_id:
         role = f"step {saga.parent_step}" if saga.parent_step else "on_dead_letter"
         yield Text(f"parent: {escape(saga.parent_saga_id)}  {escape(role)}")
     if saga.original_saga_id:
         yield Text(f"rerun of: {escape(saga.original_saga_id)}")
+    for entry in audit:
+        if entry.saga_id == saga.original_saga_id:
+            claimed = f" (self-reported: {entry.claimed_actor})" if entry.claimed_actor else ""
+            yield Text(escape(f"started by: {entry.actor}{claimed}  {entry.reason}".rstrip()))
     if saga.rerun_saga_id:
         yield Text(f"rerun as: {escape(saga.rerun_saga_id)}")
 

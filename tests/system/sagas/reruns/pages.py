@@ -9,5 +9,5 @@ def link(page, text):
 
 
 async def submit(browser, form, **changes):
-    hidden = dict(re.findall(r'type="hidden" name="(csrf|until)" value="(\w*)"', form.text))
+    hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form.text))
     return await browser.post(str(form.url), data=hidden | {"reason": "it is back"} | changes)

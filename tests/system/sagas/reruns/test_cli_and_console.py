@@ -40,7 +40,8 @@ async def test_by_id(client, cli):
 
     await charged("o-1~re-run")
     assert "rerun as: o-1~re-run" in await cli("get", "o-1")
-    assert "rerun of: o-1" in await cli("get", "o-1~re-run")
+    assert re.search(r"rerun of: o-1\n.*started by: unauthenticated:", await cli("get", "o-1~re-run"))
+    assert "started by" not in await cli("get", "o-1")
     assert "not COMPENSATED (RERUN_REFUSED)" in await cli("rerun", "o-1~re-run", exit_code=1)
 
 
