@@ -58,9 +58,11 @@ class LetterGroup:
 def repairs(subject: DeadLetter | LetterGroup) -> tuple[str, ...]:
     """Return the commands that suit this kind of dead letter. The coordinator refuses the other one."""
     if isinstance(subject, LetterGroup):
-        reason, has_call = subject.reason, any(subject.steps)
+        reason = subject.reason
+        has_call = any(subject.steps)
     else:
-        reason, has_call = enum_word(DeadLetter.Reason.DESCRIPTOR, subject.reason), bool(subject.step)
+        reason = enum_word(DeadLetter.Reason.DESCRIPTOR, subject.reason)
+        has_call = bool(subject.step)
 
     if reason in ("UNREADABLE", "DRIVER_FAILED"):
         return ("retry",)
