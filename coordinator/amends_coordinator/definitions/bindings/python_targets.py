@@ -222,7 +222,14 @@ def python_move(source: Sequence[FieldDescriptor], target: Target, *, needs_vali
 def none_problem(source: Sequence[FieldDescriptor], target: Target) -> str:
     """Describe a None that a target does not accept."""
     filled = field_name(target.fields[_depth(target) - 1])
-    return f"{field_name(source[-1])} has no value, but it fills {filled}, which does not accept None"
+    return f"{source_name(source)} has no value, but it fills {filled}, which does not accept None"
+
+
+def source_name(source: Sequence[FieldDescriptor]) -> str:
+    """Name the field that a binding reads. A user has never seen the box around an item of a collection."""
+    if len(source) > 1 and payload_form(source[-1].containing_type) == BOX:
+        return f"an item of {source_name(source[:-1]).removeprefix('an item of ')}"
+    return field_name(source[-1])
 
 
 def _depth(target: Target) -> int:

@@ -7,6 +7,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from amends import DefinitionError, Saga, Service, method, nested
+from amends.errors import InvalidRequestError
 from amends.testing import Rehearsal, run
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.core.model.saga import Saga as SagaRow
@@ -164,3 +165,20 @@ def test_dataclasses_hold_references_at_any_depth():
             return await rehearsal.run(saga, Order(names=["a"], extra=Job("e")))
 
     assert run(main).output == Report([Order(jobs=(Job("x"), Job("a")))], {1: Job("e"), 2: Job("e"), 3: Job("z")})
+
+
+@dataclass
+class Batch:
+    orders: list[Order | None]
+
+
+def test_refusal_of_a_missing_item_names_its_list():
+    saga = Saga("s", input=Batch)
+    saga.for_each("each", saga.input.orders, echo, kind="read_only")
+
+    async def main():
+        async with Rehearsal({"mirror": [mirror]}) as rehearsal:
+            await rehearsal.run(saga, Batch([None]))
+
+    with pytest.raises(InvalidRequestError, match=r"an item of Batch\.orders has no value"):
+        run(main)
