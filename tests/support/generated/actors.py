@@ -96,9 +96,12 @@ class Host:
             raise
 
     async def hold(self, scope, target, duration_s):
-        await self.command("PlaceHold", pb.PlaceHoldRequest(scope=scope, target=target, **AUDIT))
+        """Hold a target for a while, unless someone else holds it."""
+        fields = {"scope": scope, "target": target, **AUDIT}
+        placed = await self.command("PlaceHold", pb.PlaceHoldRequest(request_id=f"place {self.now()}", **fields))
         await asyncio.sleep(duration_s)
-        await self.command("ReleaseHold", pb.ReleaseHoldRequest(scope=scope, target=target, **AUDIT))
+        if not _is_refusal(placed):
+            await self.command("ReleaseHold", pb.ReleaseHoldRequest(request_id=f"release {self.now()}", **fields))
 
 
 def _is_refusal(reply):

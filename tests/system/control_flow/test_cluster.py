@@ -73,6 +73,7 @@ async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, 
             async with in_process_coordinator(tmp_path, **settings) as first:
                 await first.client.start(saga, Order(), saga_id="s")
             saga.sleep("long", timedelta(minutes=30), after=())
+            saga.wait_for_first("later", Value, timeout=timedelta(minutes=1))
             await second.client.start(saga, Order(), saga_id="long")
             await second.client.handle("s", "s").result(timedelta(seconds=100))
 
@@ -89,7 +90,8 @@ async def test_sleep_outlives_its_node_and_is_shown_as_a_sleep(postgres_ledger, 
             assert "Sleeping in step long" in page
             assert "signal?step=long" not in page
             assert 'data-state="SLEEPING"' in (await browser.get("/sagas")).text
-            assert "Set exactly one of" in (await browser.get("/sagas/long/signal?step=reply")).text
+            assert "no longer waits for a signal" in (await browser.get("/sagas/long/signal?step=reply")).text
+            assert "Set exactly one of" in (await browser.get("/sagas/long/signal?step=later")).text
 
             slept = (await second.client.get("s")).intents[0]
             assert slept.update_time.ToDatetime() - slept.create_time.ToDatetime() >= nap
