@@ -47,7 +47,8 @@ def fill(engine: Engine, row_count: int, failing_count: int) -> None:
     outbox.TABLES.create_all(engine)
 
     numbers = text(" UNION ALL ".join(f"SELECT {n} AS n" for n in range(ROOT_OF_MOST_ROWS))).columns(n=Integer)
-    high, low = numbers.subquery("high"), numbers.subquery("low")
+    high = numbers.subquery("high")
+    low = numbers.subquery("low")
     number = high.c.n * ROOT_OF_MOST_ROWS + low.c.n
     constants: dict[str, Any] = {
         "topic": "t",
