@@ -9,6 +9,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from amends._definition.payloads.any_json import UNPRINTABLE
 from amends._operator.diagnosis import assumptions
 from amends._operator.failing import call_title
 from amends._operator.filters import as_filter, as_value
@@ -31,7 +32,7 @@ from amends._operator.labels import (
     waiters_label,
 )
 from amends._operator.letter_groups import repairs
-from amends._operator.payloads import UNPRINTABLE, row_id
+from amends._operator.payloads import row_id
 from amends._operator.python_text import one_line
 from amends._operator.summary import has_failed, letter_examples
 from amends._shared.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since

@@ -6,9 +6,7 @@ needs no generated modules.
 
 from __future__ import annotations
 
-import base64
 import json
-import re
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
@@ -17,16 +15,15 @@ from typing import Any as Json
 
 from google.protobuf import json_format
 from google.protobuf.any_pb2 import Any
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
-from google.protobuf.descriptor_pool import Default, DescriptorPool
-from google.protobuf.message import DecodeError, EncodeError, Message
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message import EncodeError, Message
 from google.protobuf.message_factory import GetMessageClass
-from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends._client.rpc.transport import Transport
+from amends._definition.payloads.any_json import UNDECODABLE, UNPRINTABLE, payload_json, unpacked
 from amends._definition.payloads.class_json import mark_parsed, proto_json
 from amends._definition.payloads.json_checks import fill_message
-from amends._definition.payloads.public_json import natural_json
+from amends._definition.protos.descriptors import new_pool
 from amends._operator.errors import CommandError
 from amends._operator.functions import Details
 from amends._operator.json_input import load_json, parse_json
@@ -34,23 +31,18 @@ from amends._operator.labels import is_launch, is_reply
 from amends._operator.python_text import field_texts, is_python, one_line, python_text
 from amends._shared.definitions.step_forms import Form, form_of
 from amends._shared.inputs import clean, expand_home
-from amends._shared.payloads.marks import attach, table_in_any
-from amends._shared.payloads.rules import BOX, BOX_KEY, payload_form
 from amends._shared.saga_functions import signal_of
-from amends.errors import CoordinatorError
+from amends.errors import CoordinatorError, DefinitionError
 from amends.v1.operator_service_pb2 import AuditEntry, ListAuditEntriesRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Intent, Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
-UNPRINTABLE = re.compile(r"[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
-"""Control and text-direction characters that JSON allows unescaped and terminals act on."""
 REGISTER_AGAIN = "Register the definition again."
 FILE_LIMIT_BYTES = 256 << 20
 """Four times the highest payload limit, because JSON is longer than its protobuf form."""
 SHOWN_SIGNAL_BYTES = 4_096
-_UNDECODABLE = (TypeError, ValueError, KeyError, DecodeError, RecursionError, json_format.Error)
 
 Texts = dict[str, dict[str, str]]
 """The texts of payloads, by `row_id` and then by a name such as "request". The saga's own have the id ""."""
@@ -69,31 +61,12 @@ def _definition_of(saga: Saga, intent: Intent) -> tuple[str, str]:
 
 def pool_of(definition: SagaDefinition) -> DescriptorPool:
     """Build a pool of the definition's types. Raise `CommandError` if its descriptors are inconsistent."""
-    pool = DescriptorPool()
-    files = {file.name: file for file in definition.descriptors.file}
-    added: set[str] = set()
-
-    def add(name: str) -> None:
-        if name in added:
-            return  # the pool itself rejects an import cycle
-        added.add(name)
-        if name not in files and name.startswith("google/protobuf/"):
-            file = FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb)
-        else:
-            file = files[name]
-        # A pool accepts a file only after its imports.
-        for dependency in file.dependency:
-            add(dependency)
-        pool.AddSerializedFile(file.SerializeToString())
-
     try:
-        for name in files:
-            add(name)
-    except (TypeError, ValueError, KeyError) as error:
+        return new_pool(definition.descriptors)
+    except DefinitionError as error:
         raise CommandError(
             f"Cannot load the types of definition {definition.name!r}: {error}", REGISTER_AGAIN
         ) from error
-    return pool
 
 
 def read_payload(argument: str, option: str) -> Json:
@@ -192,13 +165,6 @@ async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: J
             output_type = "" if step.action.detached else step.action.saga.output_type
             return pack_payload(definition, value, response_type=output_type or "google.protobuf.Empty")
     return pack_payload(definition, value, response_of=letter.method)
-
-
-def dump_json(value: Json, *, indent: int | None = 2) -> str:
-    """Encode JSON that is safe to print. All non-ASCII text is escaped if standard output is not UTF-8."""
-    is_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
-    text = json.dumps(value, indent=indent, ensure_ascii=not is_utf8)
-    return UNPRINTABLE.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
 class SagaEncoder:
@@ -321,8 +287,8 @@ def payload_text(
 ) -> str:
     """Format the payload of a Python class as Python, and any other as JSON. Return "" if it has no content."""
     text = None
-    with suppress(*_UNDECODABLE):
-        message = _unpacked(payload, pool)
+    with suppress(*UNDECODABLE):
+        message = unpacked(payload, pool)
         if is_python(message):
             text = python_text(message, as_arguments=as_arguments)
 
@@ -337,16 +303,9 @@ def payload_text(
 def _reply_fields(payload: Any, pool: DescriptorPool) -> Json:
     fields = payload_json(payload, pool)
     fields.pop("value", None)
-    with suppress(*_UNDECODABLE):
-        fields["value"] = one_line(field_texts(_unpacked(payload, pool))["value"])
+    with suppress(*UNDECODABLE):
+        fields["value"] = one_line(field_texts(unpacked(payload, pool))["value"])
     return fields
-
-
-def _unpacked(payload: Any, pool: DescriptorPool) -> Json:
-    kind = pool.FindMessageTypeByName(payload.TypeName())
-    message = GetMessageClass(kind).FromString(payload.value)
-    attach(message, table_in_any(payload))
-    return message
 
 
 def _pop_payloads(
@@ -360,50 +319,3 @@ def _pop_payloads(
     for field in fields:
         message.ClearField(field)
     return payloads
-
-
-def payload_json(payload: Any, pool: DescriptorPool, others: Sequence[DescriptorPool] = ()) -> Json:
-    """Decode a payload with the types of this pool. An undecodable payload is shown as base64.
-
-    A nested `Any` may also have a type of `others`. For example, the step that polls an `Operation` lacks the type of
-    its result, which the step that started it has.
-    """
-    # The coordinator wraps an unparsable payload in BytesValue, a type that the definition may not carry.
-    types = Default() if payload.Is(BytesValue.DESCRIPTOR) else pool
-    with suppress(*_UNDECODABLE):
-        kind = types.FindMessageTypeByName(payload.TypeName())
-        try:
-            shown = json_format.MessageToDict(payload, descriptor_pool=types)
-        except TypeError:  # The pool lacks the type of a nested `Any`.
-            content = GetMessageClass(kind).FromString(payload.value)
-            shown = {"@type": payload.type_url} | _nested_json(content, [types, *others])
-        if not payload_form(kind):
-            return shown
-        natural = natural_json(shown, _unpacked(payload, types))
-        # A plain result is an object with its type too, as every other payload is.
-        return {"@type": payload.type_url, BOX_KEY: natural} if payload_form(kind) == BOX else natural
-    return {"@type": payload.type_url, "base64": base64.b64encode(payload.value).decode("ascii")}
-
-
-def _nested_json(message: Json, pools: Sequence[DescriptorPool]) -> Json:
-    """Convert each `Any` in a message on its own, so that an unknown type hides nothing else. Changes the message."""
-    for pool in pools:
-        with suppress(TypeError):
-            return json_format.MessageToDict(message, descriptor_pool=pool)
-    if message.DESCRIPTOR.full_name == Any.DESCRIPTOR.full_name:
-        return payload_json(message, pools[0], pools[1:])
-
-    nested: dict[str, Json] = {}
-    for field, value in message.ListFields():
-        kind = field.message_type
-        if kind is None:
-            continue
-        if not field.is_repeated:
-            nested[field.json_name] = _nested_json(value, pools)
-        elif not kind.GetOptions().map_entry:
-            nested[field.json_name] = [_nested_json(item, pools) for item in value]
-        elif kind.fields_by_name["value"].message_type is not None:
-            nested[field.json_name] = {key: _nested_json(item, pools) for key, item in value.items()}
-        if field.json_name in nested:
-            message.ClearField(field.name)
-    return json_format.MessageToDict(message) | nested

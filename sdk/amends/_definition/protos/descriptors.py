@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, cast
 
 from google.protobuf import descriptor_pb2
 from google.protobuf.descriptor_pb2 import MethodDescriptorProto, ServiceDescriptorProto
+from google.protobuf.descriptor_pool import Default, DescriptorPool
 
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2
@@ -23,6 +24,33 @@ if TYPE_CHECKING:
 def descriptor_of(message_type: type[Message]) -> Descriptor:
     """Return a message class's descriptor, narrowed from the union that the stubs declare."""
     return cast("Descriptor", message_type.DESCRIPTOR)
+
+
+def new_pool(descriptors: descriptor_pb2.FileDescriptorSet) -> DescriptorPool:
+    """Build a pool of these files alone. Raise `DefinitionError` if they are inconsistent."""
+    pool = DescriptorPool()
+    files = {file.name: file for file in descriptors.file}
+    added: set[str] = set()
+
+    def add(name: str) -> None:
+        if name in added:
+            return  # the pool itself rejects an import cycle
+        added.add(name)
+        if name not in files and name.startswith("google/protobuf/"):
+            file = descriptor_pb2.FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb)
+        else:
+            file = files[name]
+        # A pool accepts a file only after its imports.
+        for dependency in file.dependency:
+            add(dependency)
+        pool.AddSerializedFile(file.SerializeToString())
+
+    try:
+        for name in files:
+            add(name)
+    except (TypeError, ValueError, KeyError) as error:
+        raise DefinitionError(str(error)) from error
+    return pool
 
 
 def descriptor_set(files: Iterable[FileDescriptor]) -> descriptor_pb2.FileDescriptorSet:

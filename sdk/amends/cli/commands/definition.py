@@ -11,9 +11,9 @@ import grpc
 import typer
 from rich.text import Text
 
+from amends._definition.payloads.any_json import dump_json
 from amends._operator.connection import Connection
 from amends._operator.errors import USAGE, CommandError
-from amends._operator.payloads import dump_json
 from amends._shared.catalogue.emitting import emit
 from amends._shared.catalogue.entries.definitions import UNBUILT_CHILD_INPUT
 from amends._shared.extras import require_extra

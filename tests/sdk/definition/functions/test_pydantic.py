@@ -16,8 +16,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, HttpUrl, Secr
 
 from amends import DefinitionError, InvalidRequestError, Saga, WrongMessageError, is_one_of, nested
 from amends._definition.payloads import Reading, from_message, message_class, to_message
+from amends._definition.payloads.any_json import payload_json
 from amends._operator.errors import CommandError
-from amends._operator.payloads import payload_json, pool_of
+from amends._operator.payloads import pool_of
 from tests.sdk.definition.functions.recording import Cli, Grpcurl, OtherClass, RecordingService, Refused, numbers, state
 
 pytestmark = pytest.mark.unit

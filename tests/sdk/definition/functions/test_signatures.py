@@ -11,8 +11,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 from amends import AmendsError, DefinitionError, Guarantee, Retry, RunningSaga, Saga, Service, not_
 from amends._client.handle import unpack
+from amends._definition.payloads.any_json import payload_json
 from amends._definition.services import BarrierDatabase
-from amends._operator.payloads import pack_payload, payload_json, pool_of
+from amends._operator.payloads import pack_payload, pool_of
 from amends.v1.annotations_pb2 import step as step_annotation
 from amends.v1.saga_definition_pb2 import STEP_KIND_COMPENSATABLE, STEP_KIND_READ_ONLY
 
