@@ -18,7 +18,7 @@ from pathlib import Path
 
 import psycopg
 
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from benchmarks.limits.sleepers import each

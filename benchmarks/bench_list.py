@@ -17,8 +17,8 @@ from contextlib import contextmanager
 import grpc
 import httpx
 
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from benchmarks import list_queries

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends._console.rollbacks import SAMPLE_SIZE
+from amends.cli.console.rollbacks import SAMPLE_SIZE
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest as Query
 

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from amends import Saga, SagaClient, SagaHandle
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.operator_service_pb2 import PlaceHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from benchmarks.load import CALL_TIMEOUT, Do, order_saga

@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 
 from amends import SagaClient, embedded
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.ledger.factory import upgrade
 from benchmarks import transactions

@@ -26,8 +26,8 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from amends import Saga, barrier
-from amends._shared import headers
-from amends._shared.catalogue import entries
+from amends._protocol import headers
+from amends._warnings import entries
 from amends.testing._matrix.cases import cases_of
 from amends.testing._matrix.injection.catalogue import RESUMED, STOPPED_AT_REPORT, WEBHOOK
 from amends.v1.error_reason_pb2 import ErrorReason

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from amends._definition.payloads import codec
-from amends._operator import bulk
-from amends._operator import payloads as operator_payloads
-from amends._shared import batching, long_steps, metadata, repair
-from amends._shared.definitions import child_sagas, step_forms, waits
-from amends._shared.payloads import json as payload_json
-from amends._shared.payloads import rules as payload_rules
+from amends._payloads import codec
+from amends._protocol import batching, long_steps, metadata
+from amends._protocol.definitions import child_sagas, step_forms, waits
+from amends._protocol.payloads import json as payload_json
+from amends._protocol.payloads import rules as payload_rules
 from amends._storage.dialects import mysql
 from amends._storage.outbox import rows as outbox_rows
+from amends._warnings import repair
+from amends.cli.operator import bulk
+from amends.cli.operator import payloads as operator_payloads
 from amends_coordinator.core import text
 from amends_coordinator.core.model import added_steps, locks, plan, saga
 from amends_coordinator.definitions.bindings import targets

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from amends import Committed, Saga
 from amends._client.arguments import pack
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.v1.saga_service_pb2 import StartSagaRequest, WaitSagaRequest
 from benchmarks.limits.harness import Case, Trial
 from benchmarks.limits.payloads import DOCUMENT, waiting

@@ -7,7 +7,7 @@ import uuid
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
 from amends import Committed, Saga
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.registry_service_pb2 import RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2 import (

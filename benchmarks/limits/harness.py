@@ -24,7 +24,7 @@ from typing import NamedTuple
 import grpc
 
 from amends import Credentials, ParticipantServer, SagaClient, Service
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.auth.principals import create_token

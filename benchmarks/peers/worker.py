@@ -9,7 +9,7 @@ import sys
 from dataclasses import asdict
 from functools import cache
 
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from benchmarks.measuring import OneOrder, closed_loop
 from scenario.v1.scenario_pb2 import DoRequest, UndoRequest
 from scenario.v1.scenario_pb2_grpc import StepServiceStub

@@ -7,12 +7,12 @@ from contextlib import contextmanager
 from functools import cached_property, partialmethod
 from typing import TYPE_CHECKING, Any
 
-from amends._shared.catalogue.emitting import emit
+from amends._warnings.emitting import emit
 
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from amends._shared.catalogue.kinds import WarningText
+    from amends._warnings.kinds import WarningText
 
 _embedded: list[None] = []  # one item for each coordinator that runs inside an application
 

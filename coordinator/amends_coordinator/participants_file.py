@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.message import DecodeError
 
-from amends._shared.inputs import expand_home, parse_toml
+from amends._text.inputs import expand_home, parse_toml
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.core.text import clean_text
 from amends_coordinator.definitions.errors import DescriptorError, quote

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.tls.certificates import lifetime_used, read_certificates
-from amends._shared.tls.files import CredentialsError, server_credentials, watch_tls
+from amends._network.tls.certificates import lifetime_used, read_certificates
+from amends._network.tls.files import CredentialsError, server_credentials, watch_tls
 from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.auth.authenticator import Authenticator
 from amends_coordinator.auth.limits import Limits

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from amends._shared.loopback import is_loopback
+from amends._network.loopback import is_loopback
 from amends_coordinator import bootstrap
 from amends_coordinator.settings import Settings, SettingsError, misspelt
 

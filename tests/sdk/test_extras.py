@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from amends._shared.extras import MODULES, require_extra
+from amends._process.extras import MODULES, require_extra
 
 PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"
 EXTRAS = tomllib.loads(PYPROJECT.read_text("utf-8"))["project"]["optional-dependencies"]

@@ -4,9 +4,9 @@ import pickle
 
 import pytest
 
-from amends._shared.catalogue import emitting
-from amends._shared.catalogue.emitting import Collector, emit, refuse
-from amends._shared.catalogue.kinds import Level, WarningKind
+from amends._warnings import emitting
+from amends._warnings.emitting import Collector, emit, refuse
+from amends._warnings.kinds import Level, WarningKind
 
 pytestmark = pytest.mark.unit
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from amends._shared.catalogue.entries import KINDS
+from amends._warnings.entries import KINDS
 from tests.support.processes import CHECKOUT
 from tools.mkdocs_hooks import CITATION, cited_page, cited_url
 

@@ -6,30 +6,30 @@ from collections import Counter
 
 import pytest
 
-from amends._shared.catalogue.entries import KINDS, SECTIONS
+from amends._warnings.entries import KINDS, SECTIONS
 from tests.support.processes import CHECKOUT
 
 pytestmark = pytest.mark.slow
 
-AGENT_ADAPTERS = ("adk/", "langgraph/", "_support/versions.py")
+AGENT_ADAPTERS = ("adk/", "langgraph/", "langgraph/_versions.py")
 
 OTHER_WARNINGS = {
     "_client/rpc/notices.py": 1,
-    "_shared/catalogue/emitting.py": 1,  # `emit` itself
-    "_shared/tls/files.py": 1,
+    "_warnings/emitting.py": 1,  # `emit` itself
+    "_network/tls/files.py": 1,
     "_storage/barrier/errors.py": 1,
     "_storage/barrier/lost_locks.py": 1,
     "_storage/outbox/lease.py": 2,
     "_storage/outbox/relay.py": 2,
     "django/_starts.py": 2,  # the `log=` of an `emit`
     "participant/_code_check.py": 1,
-    "participant/_dispatch/servers/aio_server.py": 1,
-    "participant/_dispatch/concurrency.py": 1,
-    "participant/_dispatch/django_connections.py": 2,
-    "participant/_dispatch/long_steps.py": 1,
-    "participant/_dispatch/step_calls.py": 2,
-    "participant/_dispatch/limits/watchdog.py": 1,
-    "participant/_saga_functions/worker.py": 1,
+    "_steps/servers/aio_server.py": 1,
+    "_steps/concurrency.py": 1,
+    "_steps/django_connections.py": 2,
+    "_steps/long_steps.py": 1,
+    "_steps/step_calls.py": 2,
+    "_steps/limits/watchdog.py": 1,
+    "_functions/worker.py": 1,
     "participant/_signals.py": 1,
     "participant/registration.py": 3,
     "participant/server.py": 1,

@@ -6,8 +6,8 @@ from collections.abc import Generator
 
 import pytest
 
-from amends._shared.catalogue import emitting
-from amends._shared.catalogue.kinds import WarningKind, WarningText
+from amends._warnings import emitting
+from amends._warnings.kinds import WarningKind, WarningText
 
 
 def pytest_configure(config: pytest.Config) -> None:

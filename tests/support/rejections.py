@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import pytest
 
 from amends import Rejected, Service
-from amends._shared.catalogue.emitting import Collector, current_collector
-from amends.participant._dispatch.python_steps.user_functions import action_of
-from amends.participant.errors import OutcomeUnknownError
+from amends._steps.python_steps.user_functions import action_of
+from amends._steps.refusals import OutcomeUnknownError
+from amends._warnings.emitting import Collector, current_collector
 
 
 @dataclass

@@ -11,7 +11,7 @@ import trustme
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from amends import Credentials, ParticipantServer, Rejected, RequireCaller, Saga, SagaClient, method
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends_coordinator.auth.principals import create_token
 from amends_coordinator.bootstrap import Settings, serve
 from tests.support.waiting import eventually

@@ -10,7 +10,7 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.message_factory import GetMessageClass
 
 from amends import Credentials
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub

@@ -22,8 +22,8 @@ import jwt
 import requests
 from cachetools import LRUCache
 
-from amends._shared.threads import to_thread
-from amends._shared.tls.files import CredentialsError, WatchedFiles
+from amends._network.tls.files import CredentialsError, WatchedFiles
+from amends._process.threads import to_thread
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
 from amends_coordinator.logger import get_logger
 from amends_coordinator.sizes import TOKEN_CACHE_BYTES

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
-from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
-from amends._shared.inputs import encode_like, parse_toml
-from amends._shared.tls.files import CredentialsError
+from amends._network.tls.files import CredentialsError
+from amends._protocol.definitions.child_sagas import DEAD_LETTER_PREFIX
+from amends._text.inputs import encode_like, parse_toml
 from amends_coordinator.auth.errors import PermissionDeniedError
 from amends_coordinator.definitions.errors import quote
 

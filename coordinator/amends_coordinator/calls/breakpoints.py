@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from amends._shared import headers
-from amends._shared.saga_functions import BREAKPOINT_PAUSE_S
-from amends._shared.tracing import untraced
+from amends._network.tracing import untraced
+from amends._protocol import headers
+from amends._protocol.saga_functions import BREAKPOINT_PAUSE_S
 from amends_coordinator.calls.participants import GrpcParticipants
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from google.protobuf.message import DecodeError
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
 
-from amends._shared.tls.errors import tls_cause
+from amends._network.tls.errors import tls_cause
 from amends_coordinator.calls.attempt import redact
 from amends_coordinator.calls.channels import channel_options
 from amends_coordinator.calls.tls import SecretError, connection_faults, open_channel, read_credentials

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
-from amends._shared.inputs import as_pem, clean
-from amends._shared.tls.certificates import ca_problem, client_renewal_problem, key_pair_problem
-from amends._shared.tls.files import TOKEN_LIMIT_BYTES, log
+from amends._network.tls.certificates import ca_problem, client_renewal_problem, key_pair_problem
+from amends._network.tls.files import TOKEN_LIMIT_BYTES, log
+from amends._text.inputs import as_pem, clean
 from amends_coordinator.ports.connections import SECRET_NAME
 
 if TYPE_CHECKING:

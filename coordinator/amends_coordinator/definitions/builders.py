@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.builders import builder_rpc
-from amends._shared.definitions.step_forms import Form, form_of
-from amends._shared.payloads.rules import is_derived, payload_form
+from amends._protocol.definitions.builders import builder_rpc
+from amends._protocol.definitions.step_forms import Form, form_of
+from amends._protocol.payloads.rules import is_derived, payload_form
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.errors import DescriptorError
 

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from amends._shared.payloads.rules import MAX_MESSAGE_DEPTH
+from amends._protocol.payloads.rules import MAX_MESSAGE_DEPTH
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from amends._shared.catalogue.kinds import WarningText
+    from amends._warnings.kinds import WarningText
 
 MIN_SIMILARITY = 0.75
 """Minimum `difflib` ratio for a spelling suggestion."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from amends._shared.definitions.locks import lock_values
+from amends._protocol.definitions.locks import lock_values
 from amends_coordinator.core.model.locks import MAX_LOCKS, Lock
 from amends_coordinator.definitions.errors import PayloadError
 from amends_coordinator.definitions.protobuf.descriptors import message_class

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.saga_functions import signal_of
+from amends._protocol.saga_functions import signal_of
 from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc  # type: ignore[import-untyped]  # ships no types
 
-from amends._shared.grpc_handlers import as_async_generator, generic_handlers
+from amends._network.grpc_handlers import as_async_generator, generic_handlers
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

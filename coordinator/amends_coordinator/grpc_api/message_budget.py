@@ -22,8 +22,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
-from amends._shared import headers
-from amends._shared.batching import SMALL_REQUEST_BYTES
+from amends._protocol import headers
+from amends._protocol.batching import SMALL_REQUEST_BYTES
 from amends_coordinator.engine.memory.byte_semaphore import ByteSemaphore
 
 if TYPE_CHECKING:

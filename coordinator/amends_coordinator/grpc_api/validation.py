@@ -7,9 +7,9 @@ import binascii
 import re
 from typing import TYPE_CHECKING, TypeVar
 
-from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
-from amends._shared.definitions.waits import LONGEST_SAGA_US
-from amends._shared.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
+from amends._protocol.definitions.child_sagas import DEAD_LETTER_PREFIX
+from amends._protocol.definitions.waits import LONGEST_SAGA_US
+from amends._protocol.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
 from amends_coordinator.core.model.added_steps import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
 from amends_coordinator.definitions.errors import Violation, quote

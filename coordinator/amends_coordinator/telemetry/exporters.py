@@ -27,8 +27,8 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
-from amends._shared.extras import MissingExtraError, require_extra
-from amends._shared.loopback import is_loopback
+from amends._network.loopback import is_loopback
+from amends._process.extras import MissingExtraError, require_extra
 from amends_coordinator.logger import get_logger
 from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.adapter import ExportingTelemetry

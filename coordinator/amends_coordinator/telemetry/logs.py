@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, TextIO, cast
 
-from amends._shared.repair import cause_name, repair_advice
-from amends._shared.saga_functions import FUNCTION_SILENT
+from amends._protocol.saga_functions import FUNCTION_SILENT
+from amends._warnings.repair import cause_name, repair_advice
 from amends_coordinator.core.explanations.assumptions import explain_assumptions
 from amends_coordinator.core.explanations.distrust import explained_error, is_distrusted
 from amends_coordinator.core.functions.signals import untaken_signals

@@ -18,11 +18,11 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
-from amends._connection.failover import FailoverChannel
-from amends._connection.patched_runtimes import refuse_green_threads
-from amends._connection.poller import handle_loop_error
-from amends._shared.threads import ThreadPool, running_loop
-from amends._support import django_pools
+from amends._client import django_pools
+from amends._client.connection.failover import FailoverChannel
+from amends._client.connection.patched_runtimes import refuse_green_threads
+from amends._client.connection.poller import handle_loop_error
+from amends._process.threads import ThreadPool, running_loop
 from amends.errors import ClientClosedError, UnsupportedRuntimeError
 
 T = TypeVar("T")

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar, cast
 
 from amends._definition.declared.steps import Step
-from amends._definition.payloads import message_class
-from amends._definition.payloads.class_json import from_public_json
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.functions import STATUS_UNREADABLE
+from amends._payloads import message_class
+from amends._payloads.class_json import from_public_json
+from amends._warnings.emitting import emit
+from amends._warnings.entries.functions import STATUS_UNREADABLE
 from amends.errors import DefinitionError
 from amends.v1.saga_pb2 import Saga
 

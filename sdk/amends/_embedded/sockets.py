@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
-from amends._shared.inputs import expand_home, variable
+from amends._text.inputs import expand_home, variable
 from amends.errors import EmbeddedError
 
 log = logging.getLogger("amends.coordinator")

@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from amends._client.added_steps.session import is_open
 from amends._client.client import SagaClient
 from amends._client.handle import rollback_error
+from amends._steps.errors.exception_reports import log_exception
 from amends.adk._commit import commit
 from amends.adk._events import CONTINUES, FINISHED, LAYOUT, agent_of, changes_of, new_event
 from amends.adk._payloads.arguments import problems_in
@@ -23,7 +24,6 @@ from amends.adk._selection import derive_saga_id, mark_as_started, recorded_saga
 from amends.adk._steps import Steps, read_saga, slug
 from amends.adk._tree import descendants
 from amends.errors import AmendsError, SagaCompensated, SagaCompensationFailed, SagaNotRunningError
-from amends.participant._dispatch.errors.exception_reports import log_exception
 from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ The barrier keeps one row per key in the participant's own database.
 from __future__ import annotations
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("barrier")
 

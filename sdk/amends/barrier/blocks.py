@@ -10,11 +10,11 @@ from typing import Any, cast
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from amends._steps.open_barriers import ActionReader
 from amends._storage.barrier.errors import BarrierUseError, UnsupportedDatabaseError
 from amends._storage.barrier.life_cycle import AsyncBlock, SyncBlock, current_block
 from amends.barrier.databases import AsyncSessionStore, SessionStore, database_of
 from amends.barrier.factories import is_async, new_session, register_for_call
-from amends.participant._open_barriers import ActionReader
 
 
 class AsyncSessionBlock(AsyncBlock[AsyncSessionStore]):

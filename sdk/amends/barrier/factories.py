@@ -8,9 +8,9 @@ from typing import Any, cast
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
+from amends._steps.context import current_step
+from amends._steps.refusals import NotInStep
 from amends._storage.barrier.errors import BarrierUseError, misuse
-from amends.participant.context import current_step
-from amends.participant.errors import NotInStep
 
 _SCOPED = (scoped_session, async_scoped_session)
 

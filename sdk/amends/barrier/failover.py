@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import Engine, event
 
+from amends._steps.context import current_step_or_none
 from amends._storage.barrier.errors import READ_ONLY_TRANSACTION, sqlstate_of
-from amends.participant.context import current_step_or_none
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import ExceptionContext

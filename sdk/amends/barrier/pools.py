@@ -8,7 +8,7 @@ from concurrent.futures import Future, wait
 from sqlalchemy import Pool, PoolProxiedConnection, QueuePool, exc
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from amends._shared.threads import in_new_thread
+from amends._process.threads import in_new_thread
 
 
 def may_be_exhausted(pool: Pool) -> bool:

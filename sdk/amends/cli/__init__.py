@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 
-from amends._shared.extras import MissingExtraError, require_extra
+from amends._process.extras import MissingExtraError, require_extra
 from amends.cli.signals import default_sigint
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from amends._shared.inputs import clean
+from amends._text.inputs import clean
 from amends.cli.commands.version import version
 from amends.cli.global_options import credential_options
 from amends.cli.lazy_commands import LazyCommands

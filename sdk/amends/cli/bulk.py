@@ -8,12 +8,12 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
 from amends._client.filters import Kind, filter_names, option_name
-from amends._operator.bulk import BulkProgress, PacedRun
-from amends._operator.errors import USAGE, CommandError
-from amends._operator.retries import STILL_FAILING
-from amends._shared.formats import LONGEST_ERROR, cut, some_of
-from amends._shared.inputs import clean
+from amends._text.formats import LONGEST_ERROR, cut, some_of
+from amends._text.inputs import clean
 from amends.cli.connection import ADVICE
+from amends.cli.operator.bulk import BulkProgress, PacedRun
+from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.retries import STILL_FAILING
 from amends.cli.options import trimmed
 from amends.cli.render.show import console
 from amends.v1.saga_service_pb2 import ListSagasRequest

@@ -8,10 +8,10 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
-from amends._operator.errors import CommandError
-from amends._shared.extras import MissingExtraError
-from amends._shared.formats import cut, escape
-from amends._shared.inputs import BOM
+from amends._process.extras import MissingExtraError
+from amends._text.formats import cut, escape
+from amends._text.inputs import BOM
+from amends.cli.operator.errors import CommandError
 from amends.errors import CredentialsError, EmbeddedError
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from amends._operator.connection import Connection
-from amends._operator.errors import CommandError
-from amends._operator.summary import may_select, selected_steps
-from amends._shared.formats import cut
+from amends._text.formats import cut
+from amends.cli.operator.connection import Connection
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.summary import may_select, selected_steps
 from amends.errors import CoordinatorError
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest

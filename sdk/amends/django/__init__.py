@@ -41,7 +41,7 @@ sent twice: in that thread, and in the handler's.
 from __future__ import annotations
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("django")
 

@@ -13,6 +13,9 @@ from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 from django.db import connections
 
 from amends._definition.services import BarrierDatabase
+from amends._steps.context import current_step
+from amends._steps.open_barriers import ActionReader
+from amends._steps.refusals import NotInStep
 from amends._storage.barrier.acquisition import BarrierCall
 from amends._storage.barrier.effect import Effect, EffectWork
 from amends._storage.barrier.errors import BarrierUseError
@@ -22,9 +25,6 @@ from amends._storage.barrier.store import dialect_named
 from amends._storage.barrier.transaction import TransactionWork, lookup_work
 from amends.django._store import AsyncDjangoStore, DjangoStore
 from amends.django._transactions import alias_for
-from amends.participant._open_barriers import ActionReader
-from amends.participant.context import current_step
-from amends.participant.errors import NotInStep
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from typing import Any, cast
 
 import httpx
 
-from amends._support.failure_points import reach, suspend_if_interleaved
+from amends._steps.failure_points import reach, suspend_if_interleaved
 from amends.http._failures import InjectedError, point_of
 from amends.http._httpx_fork import classes, library_of
 

@@ -13,7 +13,7 @@ from uuid import UUID
 
 import httpx
 
-from amends._support.failure_points import Failure, KeyedRequest, Point
+from amends._steps.failure_points import Failure, KeyedRequest, Point
 from amends.http._options import HTTPX_OPTIONS, SAFE_METHODS
 
 _MESSAGE = "injected by the fault matrix"

@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import grpc
 import httpx
 
+from amends._steps.context import Direction
+from amends._steps.refusals import NotDone, OutcomeUnknownError, Rejected, TryLater, WiringFault
 from amends.http._exchange import StoppedError
 from amends.http._httpx_fork import classes, library_of
-from amends.participant.context import Direction
-from amends.participant.errors import NotDone, OutcomeUnknownError, Rejected, TryLater, WiringFault
 
 if TYPE_CHECKING:
     from amends.http._exchange import Exchange

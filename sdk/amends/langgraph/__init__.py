@@ -8,7 +8,7 @@ and `_self_check` tests them.
 from __future__ import annotations
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("langgraph")
 

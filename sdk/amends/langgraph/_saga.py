@@ -17,9 +17,9 @@ from amends._client.client_driven.known_steps import steps_with_effects
 from amends._client.client_driven.sync_sagas import SyncAttachedSaga
 from amends._definition.calls.methods import as_call, with_declared
 from amends._definition.parameters import NO_INPUT
-from amends._definition.payloads import message_class, payload_codec, to_message
-from amends._shared.payloads.value_marks import without_value_marks
-from amends._shared.threads import running_loop
+from amends._payloads import message_class, payload_codec, to_message
+from amends._process.threads import running_loop
+from amends._protocol.payloads.value_marks import without_value_marks
 from amends.errors import AmendsError, SagaNotRunningError, StepFailed, StepNameInUseError
 from amends.langgraph._tasks.callbacks import Tasks
 from amends.langgraph._tasks.rollback_reasons import dropped_error

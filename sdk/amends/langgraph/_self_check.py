@@ -21,9 +21,9 @@ from langgraph.func import task
 from langgraph.graph import START, StateGraph
 from langgraph.types import CachePolicy, Command, Send, interrupt
 
-from amends._support.versions import warn_if_untested
 from amends.langgraph import _internals as lg
 from amends.langgraph._thread import GraphRunError
+from amends.langgraph._versions import warn_if_untested
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import CheckpointTuple

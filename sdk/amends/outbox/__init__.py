@@ -6,7 +6,7 @@ Requires the `barrier` extra. `amends.outbox.kafka` publishes to Kafka, and `ame
 from __future__ import annotations
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("barrier")
 

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("kafka")
 

@@ -18,7 +18,7 @@ import logging
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("nats")
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from amends.participant._dispatch.python_steps.handlers import service_handler
-from amends.participant._dispatch.servers.aio_server import StepInterceptor
-from amends.participant._dispatch.servers.sync_server import SyncStepInterceptor
-from amends.participant.callers import RequireCaller, SyncRequireCaller
-from amends.participant.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
-from amends.participant.errors import (
+from amends._steps.context import ActionTarget, Direction, StepContext, StepKind, current_step, step_context
+from amends._steps.python_steps.handlers import service_handler
+from amends._steps.refusals import (
     REFUSAL_CODES,
     CannotListenError,
     DescriptorConflictError,
@@ -20,6 +17,9 @@ from amends.participant.errors import (
     TryLater,
     WiringFault,
 )
+from amends._steps.servers.aio_server import StepInterceptor
+from amends._steps.servers.sync_server import SyncStepInterceptor
+from amends.participant.callers import RequireCaller, SyncRequireCaller
 from amends.participant.registration import Announcer, SyncAnnouncer
 from amends.participant.server import ParticipantServer
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable
 
-    from amends.participant._dispatch.services import ServedService
+    from amends._steps.services import ServedService
 
 _is_dry = Event()
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from amends._connection.channel import is_local
-from amends.participant import _arguments as arguments
-from amends.participant._dispatch.servers.error_masking import behaviour_of, replace_behaviour
-from amends.participant.errors import InvalidParticipantError
+from amends._client.connection.channel import is_local
+from amends._steps import arguments
+from amends._steps.refusals import InvalidParticipantError
+from amends._steps.servers.error_masking import behaviour_of, replace_behaviour
 
 if TYPE_CHECKING:
-    from amends.participant._dispatch.servers.error_masking import Context, Continuation, Handler
+    from amends._steps.servers.error_masking import Context, Continuation, Handler
 
 _DENIED = (grpc.StatusCode.PERMISSION_DENIED, "this participant does not accept the caller's client certificate")
 

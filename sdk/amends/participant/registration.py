@@ -19,24 +19,31 @@ import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import ServiceDescriptor
 
-from amends._connection.channel import AnyCredentials, Backoff, is_local, open_channel, require_response, uses_tls
-from amends._connection.failover import FailoverChannel
-from amends._connection.handshake import require_current_node
-from amends._connection.patched_runtimes import refuse_green_threads
-from amends._connection.poller import hide_spurious_wakeups
-from amends._definition.payloads.declarations import payload_classes
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.steps import NO_CAPACITY
-from amends._shared.tls.errors import tls_cause
-from amends._shared.tracing import untraced
+from amends._client.connection.channel import (
+    AnyCredentials,
+    Backoff,
+    is_local,
+    open_channel,
+    require_response,
+    uses_tls,
+)
+from amends._client.connection.failover import FailoverChannel
+from amends._client.connection.handshake import require_current_node
+from amends._client.connection.patched_runtimes import refuse_green_threads
+from amends._client.connection.poller import hide_spurious_wakeups
+from amends._network.tls.errors import tls_cause
+from amends._network.tracing import untraced
+from amends._payloads.declarations import payload_classes
+from amends._steps import arguments
+from amends._steps.errors.exception_reports import DEV_INSTANCES
+from amends._steps.python_steps.handlers import NEEDS_WORKER
+from amends._steps.refusals import DescriptorConflictError, InvalidParticipantError, NotStartedError
+from amends._steps.services import files_of, read_servicer, saga_functions_of
+from amends._steps.wire import CHECKED_SUFFIX, error_reason
+from amends._warnings.emitting import emit
+from amends._warnings.entries.steps import NO_CAPACITY
 from amends.errors import CredentialsError
-from amends.participant import _arguments as arguments
 from amends.participant._code_check import log_incompatibilities
-from amends.participant._dispatch.errors.exception_reports import DEV_INSTANCES
-from amends.participant._dispatch.python_steps.handlers import NEEDS_WORKER
-from amends.participant._dispatch.services import files_of, read_servicer, saga_functions_of
-from amends.participant._wire import CHECKED_SUFFIX, error_reason
-from amends.participant.errors import DescriptorConflictError, InvalidParticipantError, NotStartedError
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

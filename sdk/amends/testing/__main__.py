@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
-from amends._shared.extras import require_extra
+from amends._process.extras import require_extra
 
 require_extra("coordinator")
 

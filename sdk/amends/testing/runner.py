@@ -24,8 +24,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from amends._shared.inputs import clean
-from amends._support.modules import is_existing_file, is_path, module_name, split_reference
+from amends._process.modules import is_existing_file, is_path, module_name, split_reference
+from amends._text.inputs import clean
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
 from amends.testing._matrix.cases import baseline_of
 from amends.testing._matrix.matrix import NOT_RESET, AnyMatrix, is_matrix

@@ -12,7 +12,7 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from amends._operator.connection import Connection
+from amends.cli.operator.connection import Connection
 from amends.v1.operator_service_pb2 import GetCallerRequest
 from amends_coordinator.auth import jwts
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends._shared.tls import files
+from amends._network.tls import files
 from amends_coordinator.auth.authenticator import Authenticator
 from amends_coordinator.auth.errors import UnauthenticatedError
 from amends_coordinator.auth.principals import AuthFile, Role, token_hash

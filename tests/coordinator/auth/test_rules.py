@@ -9,8 +9,8 @@ import trustme
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from amends import Credentials, CredentialsError
-from amends._definition.payloads import from_message, to_message
-from amends._definition.protos.proto_files import proto_sources
+from amends._payloads import from_message, to_message
+from amends._payloads.protos.proto_files import proto_sources
 from amends_coordinator.auth.addresses import AllowList
 from amends_coordinator.auth.authenticator import Authenticator
 from amends_coordinator.auth.errors import OverloadedError, UnauthenticatedError

@@ -9,8 +9,8 @@ from google.rpc.status_pb2 import Status
 
 from amends import Credentials, PermissionDeniedError, SagaClient
 from amends._client.rpc import starts
-from amends._definition.protos.descriptors import descriptor_set
-from amends._shared.batching import DescriptorSet
+from amends._payloads.protos.descriptors import descriptor_set
+from amends._protocol.batching import DescriptorSet
 from amends.v1 import saga_service_pb2 as pb
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.ledger.memory.ledger import MemoryLedger

@@ -9,8 +9,8 @@ import grpc.aio
 import pytest
 from msgspec.structs import replace
 
-from amends.participant._wire import masked
-from amends.participant.errors import OutcomeUnknownError
+from amends._steps.refusals import OutcomeUnknownError
+from amends._steps.wire import masked
 from amends.v1.payload_marks_pb2 import RecoveredResponse
 from amends_coordinator.calls.attempt import CONFLICT, send
 from amends_coordinator.calls.call_stream import unary_call

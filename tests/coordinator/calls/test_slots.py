@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from amends._shared import headers
+from amends._protocol import headers
 from amends_coordinator.calls import participants
 from amends_coordinator.calls.participants import MAX_UNCONNECTED_SLOTS, InstanceSlot
 from amends_coordinator.core.model.states import Outcome

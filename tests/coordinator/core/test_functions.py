@@ -9,8 +9,8 @@ from functools import cache
 import pytest
 from msgspec import structs
 
-from amends._shared import saga_functions
-from amends._shared.definitions import child_sagas
+from amends._protocol import saga_functions
+from amends._protocol.definitions import child_sagas
 from amends_coordinator.core import children
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.functions import runs, steps

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from amends._shared import headers
+from amends._protocol import headers
 from amends_coordinator.core.model.answer import (
     EXECUTED_TRAILER,
     SEALED_TRAILER,

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
-from amends._shared.definitions import child_sagas, step_forms
-from amends._shared.definitions.child_sagas import MAX_DEPTH
+from amends._protocol.definitions import child_sagas, step_forms
+from amends._protocol.definitions.child_sagas import MAX_DEPTH
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice
 from amends_coordinator.core.model.plan import CHILD_PREFIX, MAX_ITEMS

@@ -6,8 +6,8 @@ import pytest
 from google.protobuf import text_format
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from amends._operator.errors import CommandError
-from amends._operator.payloads import pack_payload
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.payloads import pack_payload
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.states import Direction

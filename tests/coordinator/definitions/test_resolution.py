@@ -6,7 +6,7 @@ import pytest
 from google.protobuf import json_format
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from amends._operator.payloads import pool_of
+from amends.cli.operator.payloads import pool_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import RetryPlan
 from amends_coordinator.core.model.states import FailurePolicy, Guarantee, StepKind

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 import pytest
 from google.protobuf import descriptor_pb2, struct_pb2
 
-from amends._definition.payloads import to_message
-from amends._shared.payloads.marks import add_marks, detach, python_messages
+from amends._payloads import to_message
+from amends._protocol.payloads.marks import add_marks, detach, python_messages
 from amends.v1 import saga_definition_pb2, saga_pb2
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.payloads.serialization import serialize_large

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 import amends
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import Payloads, UnreadableResponseError
 from amends_coordinator.definitions.compiled import compile_definition

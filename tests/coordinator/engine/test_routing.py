@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from amends import DefinitionError
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends_coordinator.core.model.states import Direction
 from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.definitions.compiled import CompiledDefinition

@@ -5,12 +5,12 @@ from __future__ import annotations
 import grpc
 import pytest
 
+from amends._steps.context import Direction, ServedCall, StepContext, StepKind
+from amends._steps.open_barriers import Answer
+from amends._steps.wire import Refusal
 from amends._storage.barrier.acquisition import MUST_COMMIT, BarrierCall, RuleMatch, verdict_of
 from amends._storage.barrier.rules import RULES, Query, RowState, Rule, is_recorded, lookup_of, rule_for
 from amends._storage.barrier.store import Row
-from amends.participant._open_barriers import Answer
-from amends.participant._wire import Refusal
-from amends.participant.context import Direction, ServedCall, StepContext, StepKind
 
 pytestmark = pytest.mark.unit
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends._support.sql_text import ends_transaction, is_write
+from amends._storage.sql_text import ends_transaction, is_write
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from google.rpc.status_pb2 import Status
 
-from amends._shared.release import RELEASE
+from amends._protocol.release import RELEASE
 from amends.v1.operator_service_pb2 import (
     ListDeadLettersRequest,
     ListDeadLettersResponse,

@@ -12,7 +12,7 @@ import pytest
 
 import amends
 from amends import EmbeddedError, RunningSaga, SagaClient, Service, current_step
-from amends._shared.saga_functions import BREAKPOINT_PAUSE_S, RUN_IDLE_TIMEOUT_S
+from amends._protocol.saga_functions import BREAKPOINT_PAUSE_S, RUN_IDLE_TIMEOUT_S
 from amends_coordinator.bootstrap import Settings, SettingsError, serve
 from tests.sdk.cli.dev_process import dev
 from tests.sdk.cli.paused_worker import in_task, in_thread

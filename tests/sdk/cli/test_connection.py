@@ -13,9 +13,9 @@ import grpc
 import pytest
 from typer.testing import CliRunner
 
-from amends._connection.handshake import UPGRADE_NODES
-from amends._operator import connection
+from amends._client.connection.handshake import UPGRADE_NODES
 from amends.cli.app import app
+from amends.cli.operator import connection
 from tests.sdk.cli.api import SagaApi
 
 

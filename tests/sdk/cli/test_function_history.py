@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from amends._operator.functions import Details
-from amends._operator.history import Milestone
-from amends._operator.labels import intent_state
-from amends._operator.summary import MAX_ROWS, Fold, has_failed, summarize
-from amends._operator.timeline import timeline
+from amends.cli.operator.functions import Details
+from amends.cli.operator.history import Milestone
+from amends.cli.operator.labels import intent_state
+from amends.cli.operator.summary import MAX_ROWS, Fold, has_failed, summarize
+from amends.cli.operator.timeline import timeline
 from amends.v1 import saga_pb2
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Attempt, Intent, Saga
 

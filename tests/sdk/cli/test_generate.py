@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from amends.cli.app import app
 from amends.cli.commands import generate
-from amends.protos import include_directory
+from amends.cli.protos import include_directory
 
 SERVICE = """\
 syntax = "proto3";
@@ -229,7 +229,7 @@ GOOGLE_STYLE = {
 }
 USE_DEPOT = """
 import pickle
-from amends.participant._dispatch.services import read_servicer
+from amends._steps.services import read_servicer
 from {}depot.v1 import messages_pb2, service_pb2_grpc
 class Depot(service_pb2_grpc.DepotServicer):
     async def Create(self, request, context): ...

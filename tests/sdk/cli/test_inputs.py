@@ -15,15 +15,15 @@ from google.protobuf.json_format import MessageToJson
 from typer.testing import CliRunner
 
 import amends
-from amends._connection.credentials import Credentials
-from amends._operator.errors import CommandError
-from amends._operator.payloads import pack_payload
-from amends._shared.formats import duration
-from amends._shared.inputs import parse_seconds, parse_toml
-from amends._shared.tls.files import watch_tls
-from amends._support.modules import split_reference
+from amends._client.connection.credentials import Credentials
+from amends._network.tls.files import watch_tls
+from amends._process.modules import split_reference
+from amends._text.formats import duration
+from amends._text.inputs import parse_seconds, parse_toml
 from amends.cli.app import app
 from amends.cli.commands import key
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.payloads import pack_payload
 from amends.testing import runner
 from amends.v1.saga_service_pb2 import GetSagaDefinitionResponse
 from amends_coordinator.auth.principals import AuthFile, create_token

@@ -10,8 +10,8 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._operator.errors import CommandError
-from amends._operator.json_input import load_json, parse_json
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.json_input import load_json, parse_json
 
 pytestmark = pytest.mark.unit
 

@@ -8,9 +8,9 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from rich.console import Console
 
-from amends._console.rendering import relative
-from amends._operator.summary import MAX_ROWS, summarize
-from amends._shared.formats import duration
+from amends._text.formats import duration
+from amends.cli.console.rendering import relative
+from amends.cli.operator.summary import MAX_ROWS, summarize
 from amends.cli.render import show
 from amends.cli.render.rows import saga_rows
 from amends.cli.render.views import Display, PipeView

@@ -7,8 +7,8 @@ from google.longrunning.operations_pb2 import ListOperationsResponse, Operation
 from google.protobuf.any_pb2 import Any
 from google.protobuf.descriptor_pool import Default
 
-from amends._definition.payloads.any_json import payload_json
-from amends._operator.payloads import SagaEncoder
+from amends._payloads.any_json import payload_json
+from amends.cli.operator.payloads import SagaEncoder
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionResponse
 from tests.support.api.samples import files_of

@@ -6,9 +6,16 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from amends._operator.errors import CommandError
-from amends._operator.filters import as_filter, letter_filters, read_duration, read_headers, read_instant, saga_filters
-from amends._operator.payloads import read_payload
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.filters import (
+    as_filter,
+    letter_filters,
+    read_duration,
+    read_headers,
+    read_instant,
+    saga_filters,
+)
+from amends.cli.operator.payloads import read_payload
 
 pytestmark = pytest.mark.unit
 

@@ -14,10 +14,10 @@ import pytest
 from typer.testing import CliRunner
 
 from amends import ParticipantServer, Rejected, Retry, SagaClient, current_step
-from amends._operator.bulk import CATCH_UP_S, BulkRun
-from amends._operator.connection import Connection
 from amends.cli.app import app
 from amends.cli.connection import connect
+from amends.cli.operator.bulk import CATCH_UP_S, BulkRun
+from amends.cli.operator.connection import Connection
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
@@ -168,8 +168,8 @@ async def test_one_command_drains_dead_letters_at_the_chosen_rate(deployed, caps
 
 @pytest.mark.slow
 async def test_interrupted_and_overlapping_runs_apply_each_effect_once_in_order(system, monkeypatch):
-    monkeypatch.setattr("amends._operator.bulk.PAGE_SIZE", 7)
-    monkeypatch.setattr("amends._operator.bulk.CONCURRENCY", 2)
+    monkeypatch.setattr("amends.cli.operator.bulk.PAGE_SIZE", 7)
+    monkeypatch.setattr("amends.cli.operator.bulk.CONCURRENCY", 2)
 
     ids = await system.park(6, "a", "b")
     system.steps.broken = False

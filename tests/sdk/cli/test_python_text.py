@@ -9,9 +9,9 @@ import pytest
 from google.protobuf import any_pb2
 from google.protobuf.descriptor_pool import DescriptorPool
 
-from amends._definition.payloads import to_message
-from amends._operator.payloads import payload_text
-from amends._operator.python_text import one_line
+from amends._payloads import to_message
+from amends.cli.operator.payloads import payload_text
+from amends.cli.operator.python_text import one_line
 
 
 @dataclass

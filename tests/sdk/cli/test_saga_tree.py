@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from amends._shared.formats import cut, duration
+from amends._text.formats import cut, duration
 from amends.cli.render.show import console, saga_tree
 from amends.v1.saga_pb2 import RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 from tests.support.cli.sagas import at, committed_saga, stuck_saga

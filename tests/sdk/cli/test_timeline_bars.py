@@ -7,8 +7,8 @@ import re
 import pytest
 from rich.text import Text
 
-from amends._operator.timeline import timeline
-from amends._shared.formats import micros
+from amends._text.formats import micros
+from amends.cli.operator.timeline import timeline
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, Glyphs, draw
 from amends.v1.saga_pb2 import (
     DIRECTION_ACTION,

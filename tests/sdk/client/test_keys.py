@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from amends import KEY_NAMESPACE, InvalidRequestError, SagaClient, key_uuid
-from amends.keys import new_saga_id
+from amends._protocol.keys import new_saga_id
 from tests.support.client.coordinator import FakeCoordinator
 from tests.support.client.travel import whole_saga
 from typed.v1.typed_pb2 import PlanTrip

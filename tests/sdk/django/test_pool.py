@@ -16,9 +16,9 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import connections, transaction
 
 from amends import Committed, Saga, SagaClient, Service, SyncSagaClient, embedded
-from amends._support import django_pools
+from amends._client import django_pools
+from amends._steps import django_connections
 from amends.errors import UnsupportedRuntimeError
-from amends.participant._dispatch import django_connections
 from tests.support.django_app import django_database
 
 pytestmark = pytest.mark.slow

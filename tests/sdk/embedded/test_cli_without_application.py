@@ -10,10 +10,10 @@ import pytest
 from typer.testing import CliRunner
 
 import amends
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends._embedded.ledger_reader import read_ledger
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.sdk.embedded.shop import BOUND, SERVICES, Order, approve, calls, files_in
 from tests.support.waiting import eventually, pause
 

@@ -17,9 +17,9 @@ from typer.testing import CliRunner
 import amends
 from amends import Committed, Compensated, Saga, SagaClient, Service, SyncSagaClient, barrier, outbox
 from amends._client.rpc.notices import Notices
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.v1.registry_service_pb2 import ListParticipantsRequest, ParticipantInstance, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends_coordinator.node import Coordinator

@@ -25,7 +25,7 @@ with embedded_sync("sqlite:///sagas.db", services=[theatre]) as client:
 """
 UNUSED = {
     "alembic",
-    "amends._console",
+    "amends.cli.console",
     "amends.cli",
     "cryptography",
     "jwt",

@@ -11,10 +11,10 @@ from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 import amends
 from amends import ParticipantServer, SagaNotFoundError
-from amends._shared.headers import CALL_STREAM
+from amends._protocol.headers import CALL_STREAM
+from amends._steps.servers.error_masking import behaviour_of, replace_behaviour
 from amends.internal.v1alpha1.call_stream_service_pb2_grpc import CallStreamServiceStub
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
-from amends.participant._dispatch.servers.error_masking import behaviour_of, replace_behaviour
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import WatchSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -8,7 +8,7 @@ import pytest
 
 import amends
 from amends import Compensated, EmbeddedError, ParticipantServer, Saga, SagaClient, Service, current_step
-from amends.keys import key_uuid
+from amends._protocol.keys import key_uuid
 from amends_coordinator import bootstrap
 from amends_coordinator.read_only import serve_read_only
 from tests.sdk.embedded.shared_ledger import separate_coordinator, sql

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 import amends
 from amends import RunningSaga, Saga, Service
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.errors import UnreadableAnswerError
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, RegisterSagaDefinitionRequest, WaitSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

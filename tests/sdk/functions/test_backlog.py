@@ -6,8 +6,8 @@ import pytest
 
 from amends import Committed, ParticipantServer, RunningSaga
 from amends._client.rpc.transport import Transport
-from amends.participant._dispatch.limits.limiter import LimitReachedError
-from amends.participant._saga_functions.worker import Worker
+from amends._functions.worker import Worker
+from amends._steps.limits.limiter import LimitReachedError
 from amends_coordinator.grpc_api.servicers.runs import RunService
 from tests.sdk.functions.shop import Item
 from tests.support.scenarios.coordinator import in_process_coordinator
@@ -40,7 +40,7 @@ async def test_launches_wait_at_the_coordinator_while_the_send_window_is_full(sh
             raise
 
     monkeypatch.setattr("amends._client.rpc.transport.WINDOW_SIZE", 2)
-    monkeypatch.setattr("amends.participant._saga_functions.worker.BACKLOG_WAIT_S", 0.05)
+    monkeypatch.setattr("amends._functions.worker.BACKLOG_WAIT_S", 0.05)
     monkeypatch.setattr(Transport, "_probe", delayed(Transport._probe))
     monkeypatch.setattr(RunService, "EndRun", delayed(RunService.EndRun))
     monkeypatch.setattr(Worker, "launch", recording_launch)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from amends import Committed, RunningSaga
-from amends.participant._saga_functions.worker import _RunSession
+from amends._functions.worker import _RunSession
 from amends_coordinator.engine.cluster.sweeper import Sweeper
 from amends_coordinator.engine.execution.executor import Executor
 from amends_coordinator.grpc_api.servicers.runs import RunService

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from amends import Committed, Rejected, RunningSaga, Saga, Service
-from amends.participant._saga_functions.runs.replaying_run import Run
+from amends._functions.runs.replaying_run import Run
 from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.sdk.functions.shop import MINUTE, Event, Item

@@ -6,7 +6,7 @@ import pytest
 
 from amends import Rejected, RunningSaga, Service, method
 from amends._definition.declared.step_names import default_name
-from amends.participant._saga_functions.offline_replay import replay
+from amends._functions.offline_replay import replay
 from amends.testing import Rehearsal
 from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -10,8 +10,8 @@ import requests
 import urllib3
 
 from amends import Rejected, Service
-from amends.participant._dispatch.errors.rejection_messages import refusal_message
-from amends.participant._dispatch.python_steps.user_functions import action_of
+from amends._steps.errors.rejection_messages import refusal_message
+from amends._steps.python_steps.user_functions import action_of
 from tests.sdk.functions.lossy_server import close, serving
 from tests.sdk.functions.lost_requests import PATIENT_S
 from tests.sdk.functions.shop import Item

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from amends import Rejected, Retry, RunningSaga
-from amends._operator.diagnosis import assumptions, attempt_text, failure_text
+from amends.cli.operator.diagnosis import assumptions, attempt_text, failure_text
 from amends.http import send
 from amends.v1.saga_pb2 import OUTCOME_UNKNOWN
 from tests.sdk.functions.shop import SECOND, Item

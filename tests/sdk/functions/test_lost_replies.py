@@ -133,9 +133,7 @@ def _without_proxy(monkeypatch):
 def warned(monkeypatch):
     """Collect the warnings of a step that runs outside a saga."""
     texts = []
-    monkeypatch.setattr(
-        "amends.participant._dispatch.python_steps.user_functions.emit", lambda text, **_: texts.append(text)
-    )
+    monkeypatch.setattr("amends._steps.python_steps.user_functions.emit", lambda text, **_: texts.append(text))
     return texts
 
 

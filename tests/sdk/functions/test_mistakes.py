@@ -18,7 +18,7 @@ from amends import (
     SyncRunningSaga,
 )
 from amends._client.added_steps.step_requests import CallOptions
-from amends.participant._saga_functions.offline_replay import replay
+from amends._functions.offline_replay import replay
 from amends.v1.saga_service_pb2 import GetSagaHistoryRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from tests.sdk.functions.shop import MINUTE, Event, Item, now_s

@@ -35,7 +35,7 @@ def service_of(worker, visits, concurrency):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("concurrency", [None, 1], ids=["with_room", "full"])
 async def test_every_saga_reaches_the_one_new_worker_among_eight(tmp_path, monkeypatch, concurrency):
-    monkeypatch.setattr("amends.participant._saga_functions.worker.MAX_WAIT_S", 0)
+    monkeypatch.setattr("amends._functions.worker.MAX_WAIT_S", 0)
     visits = defaultdict(list)
 
     async with in_process_coordinator(tmp_path) as node, AsyncExitStack() as stack:

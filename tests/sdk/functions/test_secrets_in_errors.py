@@ -19,9 +19,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from amends import DefinitionError, Rejected, Retry, RunningSaga, Saga, Service, TryLater, WiringFault
-from amends._operator.errors import CommandError
-from amends._operator.payloads import pack_payload
-from amends.participant._dispatch.python_steps.user_functions import action_of
+from amends._steps.python_steps.user_functions import action_of
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.payloads import pack_payload
 from tests.sdk.functions.shop import Item, Shop
 from tests.support.virtual_time import on_virtual_time
 

@@ -3,8 +3,8 @@
 import pytest
 
 from amends import Committed, RunningSaga, SyncRunningSaga
-from amends._shared import saga_functions
-from amends.participant._saga_functions.runs import replaying_run
+from amends._functions.runs import replaying_run
+from amends._protocol import saga_functions
 from amends_coordinator.core.model import added_steps
 from tests.sdk.functions.shop import MINUTE, Item, at
 from tests.support.virtual_time import on_virtual_time

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from amends import Committed, Rejected, RunningSaga
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.functions import DROPPED_QUESTION
-from amends._shared.catalogue.entries.steps import TRAILERS_DROPPED
+from amends._warnings.emitting import emit
+from amends._warnings.entries.functions import DROPPED_QUESTION
+from amends._warnings.entries.steps import TRAILERS_DROPPED
 from amends.testing import FaultMatrix
 from amends.testing._matrix.report import warning_lines
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item

@@ -1,1 +1,1 @@
-"""The participant server and its parts."""
+"""The participant server and its registration."""

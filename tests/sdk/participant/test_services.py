@@ -11,8 +11,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from grpc_health.v1.health_pb2_grpc import HealthServicer  # type: ignore[import-untyped] # ships no types
 
 from amends import RequireCaller
+from amends._steps.services import descriptors_of, read_servicer
 from amends.participant import InvalidParticipantError, ParticipantServer, StepInterceptor, SyncStepInterceptor
-from amends.participant._dispatch.services import descriptors_of, read_servicer
 from amends.v1 import annotations_pb2
 from shop.inventory.v1.inventory_pb2 import ReleaseRequest, ReleaseResponse, ReserveRequest, ReserveResponse
 from shop.inventory.v1.inventory_pb2_grpc import InventoryServiceServicer

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 import pytest
 
 from amends import Committed, Compensated, current_step
+from amends._steps.open_barriers import Answer as Stored
 from amends.participant import Direction, StepKind
-from amends.participant._open_barriers import Answer as Stored
 from amends.testing import (
     Answer,
     CallSite,

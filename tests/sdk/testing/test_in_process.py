@@ -12,11 +12,11 @@ import grpc.aio
 import pytest
 
 from amends import Rejected, TryLater, current_step
-from amends.participant._dispatch.concurrency import CallsInFlight, HandlerThreads
-from amends.participant._dispatch.servers.aio_server import ServedCalls
-from amends.participant._dispatch.servers.error_masking import ErrorMaskingInterceptor
-from amends.participant._dispatch.services import read_servicer
-from amends.participant._dispatch.step_calls import StepCalls
+from amends._steps.concurrency import CallsInFlight, HandlerThreads
+from amends._steps.servers.aio_server import ServedCalls
+from amends._steps.servers.error_masking import ErrorMaskingInterceptor
+from amends._steps.services import read_servicer
+from amends._steps.step_calls import StepCalls
 from amends.testing._runtime.participants import Participant
 from amends.testing._runtime.remote import RemoteWatcher
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse

@@ -7,9 +7,9 @@ import pytest
 import trustme
 
 from amends import Committed, Credentials, Guarantee, RunningSaga, Service
-from amends._shared.total_limits import demand_for
+from amends._protocol.total_limits import demand_for
+from amends._steps.refusals import InvalidParticipantError
 from amends.errors import CredentialsError
-from amends.participant.errors import InvalidParticipantError
 from amends.testing import Rehearsal, Remote, run
 from stockroom.v1.stock_pb2_grpc import StockServiceServicer, StockServiceStub
 from tests.sdk.testing.plain_stock import TEA, Release, ReleasesById, Reserve, Stock, sale, serving

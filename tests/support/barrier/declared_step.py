@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import amends.django
 from amends import Guarantee, ParticipantServer, Service, barrier
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends_coordinator.calls.call_stream import unary_call
 from tests.support.barrier.django_participant import DjangoSession
 from tests.support.barrier.participant import EFFECTS, NO_COORDINATOR, Answer, Step

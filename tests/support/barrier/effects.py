@@ -16,8 +16,8 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from amends import ParticipantServer, Rejected, barrier, current_step
+from amends._protocol.keys import key_uuid
 from amends.barrier import Effect
-from amends.keys import key_uuid
 from shop.payments.v1.payments_pb2 import (
     AuthorizeRequest,
     AuthorizeResponse,

@@ -7,7 +7,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from amends import ParticipantServer
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from tests.support.barrier.participant import NO_COORDINATOR, Step
 
 STEP = Step(saga_id="s-1")

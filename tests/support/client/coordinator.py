@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from amends._shared.release import RELEASE
+from amends._protocol.release import RELEASE
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceServicer, add_StartServiceServicer_to_server
 from amends.v1 import saga_pb2
 from amends.v1 import saga_service_pb2 as api

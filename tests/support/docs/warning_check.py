@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from amends._shared.catalogue.entries import KINDS
+from amends._warnings.entries import KINDS
 
 
 def warnings_in(text):

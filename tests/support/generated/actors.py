@@ -7,7 +7,7 @@ from dataclasses import replace
 import grpc
 
 from amends import Committed, Compensated
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.errors import (
     CoordinatorUnavailableError,
     PastPointOfNoReturnError,

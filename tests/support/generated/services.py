@@ -1,6 +1,6 @@
 """Selects between the steps written in Python and the protobuf methods of the participants."""
 
-from amends.participant._dispatch.services import descriptors_of, read_servicer
+from amends._steps.services import descriptors_of, read_servicer
 from amends.v1.registry_service_pb2 import RegisterParticipantRequest
 from tests.support.generated import protobuf
 from tests.support.generated.long_steps.service import long_methods, long_service_of

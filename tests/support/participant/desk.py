@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from amends._shared import headers
+from amends._protocol import headers
 from amends_coordinator.calls.backpressure import SLOW_PING_S
 from amends_coordinator.calls.channels import PING
 from amends_coordinator.core.model.ids import IdempotencyKey, Instant, SagaId, StepName

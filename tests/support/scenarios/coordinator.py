@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from amends import SagaClient
-from amends._connection.poller import is_spurious_wakeup
+from amends._client.connection.poller import is_spurious_wakeup
 from amends.v1 import registry_service_pb2, registry_service_pb2_grpc, saga_service_pb2_grpc
 from amends_coordinator.bootstrap import serve
 from amends_coordinator.settings import Settings

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
-from amends.participant._dispatch.servers.call_stream import CallStreamHandler
+from amends._steps.servers.call_stream import CallStreamHandler
 from tests.support.timelines.participant import entry
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ import pytest
 
 from amends import InvalidRequestError, ParticipantServer, SagaClient
 from amends._client.start_requests import StoredStart
-from amends._definition.payloads import message_class
+from amends._payloads import message_class
 from amends.v1.registry_service_pb2 import ListIncompatibilitiesRequest, RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from tests.support.release import call_under

@@ -8,8 +8,8 @@ from google.protobuf.struct_pb2 import Value
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends import NoStepResponseError, ParticipantServer, Saga
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.v1.operator_service_pb2 import GetSagaStatisticsRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.support.scenarios.coordinator import in_process_coordinator

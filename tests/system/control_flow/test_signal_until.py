@@ -29,7 +29,7 @@ from amends import (
     is_set,
     not_none,
 )
-from amends._definition.payloads import message_class
+from amends._payloads import message_class
 from amends.testing import FaultMatrix, Rehearsal, Scenario, StandsStillError, run
 from amends.v1 import saga_definition_pb2
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest

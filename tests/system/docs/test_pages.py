@@ -8,9 +8,9 @@ import pytest
 
 import amends
 from amends import barrier
-from amends._operator.summary import summarize
-from amends._operator.timeline import timeline
-from amends._shared.formats import micros
+from amends._text.formats import micros
+from amends.cli.operator.summary import summarize
+from amends.cli.operator.timeline import timeline
 from amends.cli.render.bars import draw
 from amends_coordinator.participants_file import read_participants
 from amends_coordinator.telemetry import names

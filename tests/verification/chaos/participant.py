@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 
 from amends import ParticipantServer, StepInterceptor
-from amends.participant._dispatch.servers.local_calls import UnaryContext
+from amends._steps.servers.local_calls import UnaryContext
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from scripted.v1 import scripted_pb2_grpc
 from tests.support.generated.actors import until_answered

@@ -7,8 +7,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from amends._definition.parameters import Parameters
-from amends._definition.payloads.codec import Codec
-from amends._definition.payloads.value_types import BUILTIN
+from amends._payloads.codec import Codec
+from amends._payloads.value_types import BUILTIN
 from tests.verification.differential import oracle
 from tests.verification.differential.annotations import SCALARS
 from tests.verification.differential.search import MismatchError, Tally, replay, search

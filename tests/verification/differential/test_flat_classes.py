@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from amends._definition.payloads import Reading, codec_of
+from amends._payloads import Reading, codec_of
 from amends.errors import WrongMessageError
 from tests.verification.differential.annotations import IMPORTS, SCALARS
 

@@ -21,7 +21,7 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from amends import Credentials, ParticipantServer, SagaClient
-from amends._shared.batching import STATUS_CODES
+from amends._protocol.batching import STATUS_CODES
 from amends.internal.v1alpha1.start_service_pb2 import OpenStartsResponse
 from amends.v1.operator_service_pb2 import ListHoldsRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub

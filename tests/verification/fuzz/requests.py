@@ -7,7 +7,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from amends import Retry, RunningSaga, Saga, Service
-from amends._shared.batching import DescriptorSet
+from amends._protocol.batching import DescriptorSet
 from amends.internal.v1alpha1 import start_service_pb2
 from amends.v1 import operator_service_pb2, registry_service_pb2, saga_service_pb2
 from scenario.v1 import scenario_pb2

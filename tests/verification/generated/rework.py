@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 from amends import Committed
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1 import saga_pb2
 from tests.support.generated.actors import AUDIT, ENDED, send_command, summary_of

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from amends.participant._saga_functions.api import savepoints
+from amends._functions.api import savepoints
 from amends_coordinator.core import guards, long_steps
 from amends_coordinator.core.functions import stops
 from tests.support.generated.draw import draw_scenario

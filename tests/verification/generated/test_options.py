@@ -84,7 +84,7 @@ EXEMPT = {
         "Service.builds",
         "Service.saga(built_by)",
     ),
-    "it reads the value of `barrier` from an instance, which tests/sdk/definition/functions/test_methods.py covers": (
+    "it reads the value of `barrier` from an instance, which tests/sdk/definition/decorators/test_methods.py covers": (
         "Service.__init__(barrier_attribute)",
     ),
     "every generated transaction writes, and `Service.step` has the same option": ("Service.transaction(read_only)",),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends.participant._dispatch.python_steps import declared_barriers
+from amends._steps.python_steps import declared_barriers
 from amends_coordinator.core import children, decide, flow, guards
 from amends_coordinator.core.operations import restore
 from amends_coordinator.engine.execution import requests

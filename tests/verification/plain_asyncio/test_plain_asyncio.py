@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from amends.participant._saga_functions.runs.coordinator import HandOverError
-from amends.participant._saga_functions.worker import _RunSession
+from amends._functions.runs.coordinator import HandOverError
+from amends._functions.worker import _RunSession
 from tests.verification.plain_asyncio.comparison import differences
 from tests.verification.plain_asyncio.oracle import draw_without_ties
 from tests.verification.plain_asyncio.programs import draw_cancelling_program, draw_program

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from operator import itemgetter
 
-from amends._shared.saga_functions import HISTORY_MISMATCH
+from amends._protocol.saga_functions import HISTORY_MISMATCH
 from amends.testing import FaultCase, FaultMatrix, Result
 from amends.testing._matrix.checks.outcomes import FALSE_ABSENCE, FALSE_REJECTION
 from amends.testing._matrix.running.client_driven import ANOTHER_SAGA

@@ -27,7 +27,7 @@ for _module in (
     *PRELOADED["amends_coordinator"],
     "amends._embedded.api",
     "amends._embedded.ledger_reader",
-    "amends._definition.payloads.pydantic_classes",
+    "amends._payloads.pydantic_classes",
     "amends_coordinator.definitions.explain",
 ):
     import_module(_module)  # once, in the fork server

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from amends import SagaClient
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.v1.saga_pb2 import Saga
 from tests.verification.soak.application import Booking, Order, book
 from tests.verification.soak.backlog import Deployment, deploy

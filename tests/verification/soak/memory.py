@@ -20,7 +20,7 @@ import grpc
 import psutil
 
 from amends import AmendsError, Committed, Compensated, ParticipantServer, Rejected, Retry, Saga, SagaClient, Service
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.operator_service_pb2 import RetryDeadLetterRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_pb2 import Saga as SagaMessage

@@ -19,9 +19,9 @@ from amends import (
     current_step,
     not_,
 )
-from amends._connection.channel import open_channel
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends._client.connection.channel import open_channel
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 import grpc
 
 from amends import Credentials
-from amends._connection.channel import open_channel
+from amends._client.connection.channel import open_channel
 from amends.v1.registry_service_pb2 import ListParticipantsRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from tools.demos.errors import DemoFailedError

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from amends._shared.definitions.step_forms import Form, form_of
-from amends._shared.definitions.waits import answer_fields
-from amends._shared.payloads.marks import split_accepted_request
-from amends._shared.payloads.reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
-from amends._shared.payloads.rules import accepted_values, class_rules, field_name, field_rule
+from amends._protocol.definitions.step_forms import Form, form_of
+from amends._protocol.definitions.waits import answer_fields
+from amends._protocol.payloads.marks import split_accepted_request
+from amends._protocol.payloads.reading import UnreadableFieldError, holds, is_python_field, read_path, tests_presence
+from amends._protocol.payloads.rules import accepted_values, class_rules, field_name, field_rule
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.index.progress import NO_ITEMS
 from amends_coordinator.core.index.view import SagaView

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from google.protobuf.message import Message
 
-from amends._shared.payloads.reading import is_python_field, read_path
+from amends._protocol.payloads.reading import is_python_field, read_path
 from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
-from amends._shared.payloads.json import write_json
-from amends._shared.payloads.marks import (
+from amends._protocol.payloads.json import write_json
+from amends._protocol.payloads.marks import (
     add_marks,
     attach,
     has_undeclared_field,
@@ -16,9 +16,9 @@ from amends._shared.payloads.marks import (
     python_messages,
     set_marks,
 )
-from amends._shared.payloads.reading import UnreadableFieldError, has_value, read_path
-from amends._shared.payloads.rules import BOX, UNION, field_name, field_rule, payload_form, value_field
-from amends._shared.payloads.value_marks import may_have_value_marks
+from amends._protocol.payloads.reading import UnreadableFieldError, has_value, read_path
+from amends._protocol.payloads.rules import BOX, UNION, field_name, field_rule, payload_form, value_field
+from amends._protocol.payloads.value_marks import may_have_value_marks
 from amends.v1 import saga_definition_pb2 as pb
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no py.typed
 
-from amends._shared.batching import STATUS_CODES
-from amends._shared.metadata import fit_metadata
-from amends._shared.payloads.reading import tests_presence
-from amends._shared.payloads.rules import field_rule
+from amends._protocol.batching import STATUS_CODES
+from amends._protocol.metadata import fit_metadata
+from amends._protocol.payloads.reading import tests_presence
+from amends._protocol.payloads.rules import field_rule
 from amends_coordinator.core.model.plan import Rejection
 from amends_coordinator.core.text import TEXT_LIMIT_BYTES, clean_text
 from amends_coordinator.definitions.bindings.flow import response_test, wanted_values

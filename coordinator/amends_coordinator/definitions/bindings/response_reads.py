@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.definitions.step_forms import time_source
+from amends._protocol.definitions.step_forms import time_source
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding
 
 if TYPE_CHECKING:

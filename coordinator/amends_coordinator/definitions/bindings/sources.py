@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.payloads.rules import BOX, payload_form
+from amends._protocol.payloads.rules import BOX, payload_form
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.builders import source_of
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.payloads.rules import empty_scalar
+from amends._protocol.payloads.rules import empty_scalar
 from amends_coordinator.definitions.bindings.moves import ABSENT, Move, Value, Write, move, reader, writer
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class

@@ -6,10 +6,10 @@ from collections import defaultdict
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from amends._shared.payloads.marks import add_marks, marks_of
-from amends._shared.payloads.reading import has_value, read_path
-from amends._shared.payloads.rules import field_rule
-from amends._shared.payloads.value_marks import field_marks, key_text, may_have_value_marks, placed
+from amends._protocol.payloads.marks import add_marks, marks_of
+from amends._protocol.payloads.reading import has_value, read_path
+from amends._protocol.payloads.rules import field_rule
+from amends._protocol.payloads.value_marks import field_marks, key_text, may_have_value_marks, placed
 from amends.v1.payload_marks_pb2 import PayloadMarks, ValueMarks
 from amends_coordinator.definitions.protobuf.fields import is_map
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
     from google.protobuf.message import Message
 
-    from amends._shared.payloads.value_marks import FieldMarks
+    from amends._protocol.payloads.value_marks import FieldMarks
     from amends_coordinator.definitions.bindings.moves import Read, Value
     from amends_coordinator.definitions.bindings.targets import Target
 

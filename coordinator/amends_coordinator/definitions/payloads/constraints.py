@@ -14,8 +14,8 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from pydantic_core import SchemaError, SchemaValidator, ValidationError
 
-from amends._shared.payloads.json import read_json
-from amends._shared.payloads.rules import FORMATS, parsed
+from amends._protocol.payloads.json import read_json
+from amends._protocol.payloads.rules import FORMATS, parsed
 from amends.v1.annotations_pb2 import PayloadValue
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
-from amends._shared.payloads.edits import mark_non_default
-from amends._shared.payloads.marks import add_marks, marks_of, may_have_marks, python_messages, sent_fields
-from amends._shared.payloads.rules import field_rule
+from amends._protocol.payloads.edits import mark_non_default
+from amends._protocol.payloads.marks import add_marks, marks_of, may_have_marks, python_messages, sent_fields
+from amends._protocol.payloads.rules import field_rule
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.payloads.completion import make_unique
 from amends_coordinator.definitions.payloads.wire import comparable

@@ -14,8 +14,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from amends._shared.payloads.marks import detach
-from amends._shared.payloads.rules import class_rules, value_field
+from amends._protocol.payloads.marks import detach
+from amends._protocol.payloads.rules import class_rules, value_field
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from amends._shared import headers
-from amends._shared.payloads.marks import (
+from amends._protocol import headers
+from amends._protocol.payloads.marks import (
     HEADER_LIMIT_BYTES,
     detach,
     header_of,
@@ -17,8 +17,8 @@ from amends._shared.payloads.marks import (
     set_marks,
     split_accepted_request,
 )
-from amends._shared.payloads.reading import has_value
-from amends._shared.payloads.rules import field_rule
+from amends._protocol.payloads.reading import has_value
+from amends._protocol.payloads.rules import field_rule
 from amends.v1.payload_marks_pb2 import MarksTable, PayloadMarks
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._shared.payloads.rules import field_rule
+from amends._protocol.payloads.rules import field_rule
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:

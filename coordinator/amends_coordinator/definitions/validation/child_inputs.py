@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.child_sagas import child_calls, descendants
-from amends._shared.payloads.rules import payload_form
+from amends._protocol.definitions.child_sagas import child_calls, descendants
+from amends._protocol.payloads.rules import payload_form
 from amends_coordinator.definitions.bindings.builders import prototype
 from amends_coordinator.definitions.bindings.entry import EntryChecks
 from amends_coordinator.definitions.builders import function_services, uses_class

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.child_sagas import CHILDREN_LIMIT_BYTES, MAX_DEPTH, TOO_DEEP, child_calls, is_reference
+from amends._protocol.definitions.child_sagas import (
+    CHILDREN_LIMIT_BYTES,
+    MAX_DEPTH,
+    TOO_DEEP,
+    child_calls,
+    is_reference,
+)
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation, ViolationList, quote
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.retries import LONG_DEFAULTS_US, MINIMUM_ATTEMPTS, SHORT_DEFAULTS_US, total_delay_us
-from amends._shared.long_steps import LONGEST_TIMEOUT, SHORTEST_HEARTBEAT
+from amends._protocol.definitions.retries import LONG_DEFAULTS_US, MINIMUM_ATTEMPTS, SHORT_DEFAULTS_US, total_delay_us
+from amends._protocol.long_steps import LONGEST_TIMEOUT, SHORTEST_HEARTBEAT
 from amends.v1 import saga_definition_pb2 as pb
 
 if TYPE_CHECKING:

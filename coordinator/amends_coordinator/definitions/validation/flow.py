@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.step_forms import DEFAULT_CONCURRENCY, MAX_CONCURRENCY, Form, form_of, time_source
-from amends._shared.definitions.waits import timeout_advice
-from amends._shared.payloads.rules import OFFSET_DATETIME, field_rule, pointless_test
+from amends._protocol.definitions.step_forms import DEFAULT_CONCURRENCY, MAX_CONCURRENCY, Form, form_of, time_source
+from amends._protocol.definitions.waits import timeout_advice
+from amends._protocol.payloads.rules import OFFSET_DATETIME, field_rule, pointless_test
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.definitions.bindings.flow import as_binding

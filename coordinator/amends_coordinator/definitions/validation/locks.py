@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.child_sagas import child_calls
-from amends._shared.definitions.waits import LONGEST_SAGA_US
-from amends._shared.payloads.rules import field_rule
+from amends._protocol.definitions.child_sagas import child_calls
+from amends._protocol.definitions.waits import LONGEST_SAGA_US
+from amends._protocol.payloads.rules import field_rule
 from amends.v1.annotations_pb2 import PayloadValue
 from amends_coordinator.core.model.locks import MAX_LOCKS
 from amends_coordinator.definitions.errors import quote

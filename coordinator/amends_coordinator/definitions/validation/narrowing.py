@@ -20,7 +20,7 @@ from google.protobuf.descriptor_pb2 import (
     ServiceDescriptorProto,
 )
 
-from amends._shared.payloads.rules import is_derived
+from amends._protocol.payloads.rules import is_derived
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.protobuf.descriptors import (

@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.step_forms import Form, form_of
+from amends._protocol.definitions.step_forms import Form, form_of
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.chosen import PARTICIPANT_NAME
 from amends_coordinator.definitions.errors import choices, did_you_mean, quote

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
 
-from amends._shared.payloads.marks import attach, marks_of
-from amends._shared.payloads.reading import has_value
-from amends._shared.payloads.rules import (
+from amends._protocol.payloads.marks import attach, marks_of
+from amends._protocol.payloads.reading import has_value
+from amends._protocol.payloads.rules import (
     empty_scalar,
     field_name,
     field_rule,

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._shared.definitions.child_sagas import awaited_child
-from amends._shared.definitions.step_forms import Form, form_of
-from amends._shared.definitions.waits import LONGEST_SAGA_US, NO_RESPONSE, RESPONDED, TIMED_OUT, Branches, answer_fields
+from amends._protocol.definitions.child_sagas import awaited_child
+from amends._protocol.definitions.step_forms import Form, form_of
+from amends._protocol.definitions.waits import (
+    LONGEST_SAGA_US,
+    NO_RESPONSE,
+    RESPONDED,
+    TIMED_OUT,
+    Branches,
+    answer_fields,
+)
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.bindings.flow import FlowReaders
 from amends_coordinator.definitions.bindings.python_targets import is_python_target, takes_none

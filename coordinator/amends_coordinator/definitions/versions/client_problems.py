@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.payloads.rules import class_rules, field_name
+from amends._protocol.payloads.rules import class_rules, field_name
 from amends_coordinator.core.model.added_steps import CALL_ROLES, SIGNAL_ROLES
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.definitions.versions.differences import changed_defaults, refused_differences

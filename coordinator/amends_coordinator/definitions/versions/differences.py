@@ -10,10 +10,10 @@ from enum import Enum
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from amends._shared.payloads.edits import has_default
-from amends._shared.payloads.marks import marks_of, sent_fields, values_of
-from amends._shared.payloads.reading import has_value
-from amends._shared.payloads.rules import (
+from amends._protocol.payloads.edits import has_default
+from amends._protocol.payloads.marks import marks_of, sent_fields, values_of
+from amends._protocol.payloads.reading import has_value
+from amends._protocol.payloads.rules import (
     BOX,
     DATACLASS,
     MODEL,

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.definitions.step_forms import Form, form_of
-from amends._shared.definitions.waits import answer_fields
-from amends._shared.payloads.rules import class_rules, field_name
+from amends._protocol.definitions.step_forms import Form, form_of
+from amends._protocol.definitions.waits import answer_fields
+from amends._protocol.payloads.rules import class_rules, field_name
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.compiled import calls_of
 from amends_coordinator.definitions.payloads.constraints import is_stricter

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.threads import to_thread
+from amends._process.threads import to_thread
 from amends.v1.registry_service_pb2 import Incompatibility
 from amends.v1.saga_definition_pb2 import Call, Step
 from amends_coordinator.core.model.added_steps import TEMPLATE_NAME

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from amends._shared.threads import to_thread
+from amends._process.threads import to_thread
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.versions.code import Code, code_digest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends._shared.threads import to_thread
+from amends._process.threads import to_thread
 from amends_coordinator.engine.registry.announcements import StaticParticipant
 from amends_coordinator.engine.registry.errors import UnusableConnectionError
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from cachetools import FIFOCache, LRUCache
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from amends._shared.threads import to_thread
+from amends._process.threads import to_thread
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends_coordinator.auth.principals import Principal, Role
 from amends_coordinator.core.model.added_steps import TEMPLATE_NAME

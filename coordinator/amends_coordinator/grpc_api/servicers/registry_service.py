@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.duration_pb2 import Duration
 
-from amends._shared.function_names import read_function_names
-from amends._shared.metadata import SAGA_ID
-from amends._shared.threads import to_thread
+from amends._process.threads import to_thread
+from amends._protocol.function_names import read_function_names
+from amends._protocol.metadata import SAGA_ID
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.auth.errors import PermissionDeniedError

@@ -27,7 +27,7 @@ import grpc
 from cachetools import LRUCache
 from msgspec import Struct
 
-from amends._shared.batching import CAPACITY, FRAME_BYTES, MAX_STREAM_BYTES, DescriptorSet, ServerStream
+from amends._protocol.batching import CAPACITY, FRAME_BYTES, MAX_STREAM_BYTES, DescriptorSet, ServerStream
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends_coordinator.auth.caller import current_caller

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from amends._shared.loopback import is_loopback
-from amends._shared.metadata import RESERVED_HEADERS, RESERVED_PREFIXES
+from amends._network.loopback import is_loopback
+from amends._protocol.metadata import RESERVED_HEADERS, RESERVED_PREFIXES
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.engine.registry.connections import connection_of
 from amends_coordinator.engine.registry.static_participants import StaticRequest

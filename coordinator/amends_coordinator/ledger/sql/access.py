@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._shared.threads import to_thread
+from amends._process.threads import to_thread
 from amends_coordinator.ledger.sql import handover
 from amends_coordinator.ports.ledger import WriteRefusedError
 

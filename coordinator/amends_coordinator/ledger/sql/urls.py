@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
-from amends._shared.inputs import clean, expand_home
+from amends._text.inputs import clean, expand_home
 from amends_coordinator.ports.ledger import LedgerError
 
 _SCHEME = re.compile(r"(\w+)(?:\+\w+)?://(.*)", re.DOTALL)

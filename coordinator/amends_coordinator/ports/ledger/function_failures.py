@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._shared.saga_functions import FUNCTION_SILENT
+from amends._protocol.saga_functions import FUNCTION_SILENT
 from amends_coordinator.core.guards import REFUSALS
 from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.states import ACTION, IntentState, Outcome

@@ -9,12 +9,12 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from amends._client.arguments import trace_headers
+from amends._client.connection.channel import MAX_BACKOFF_S
 from amends._client.handle import failure_of
 from amends._client.rpc.starts import DrivenAttempt
 from amends._client.rpc.transport import LONG_POLL_S, PROBE_WAIT_S, Outage, Request, Response, Transport
-from amends._connection.channel import MAX_BACKOFF_S
-from amends._shared.batching import DescriptorSet
-from amends._shared.tracing import untraced
+from amends._network.tracing import untraced
+from amends._protocol.batching import DescriptorSet
 from amends.errors import (
     ClientClosedError,
     CoordinatorError,

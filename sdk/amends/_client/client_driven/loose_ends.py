@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from amends._shared.task_factory import TaskFactory, task_owner
+from amends._process.task_factory import TaskFactory, task_owner
 
 
 class _Task(asyncio.Task[Any]):

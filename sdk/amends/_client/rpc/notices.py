@@ -13,10 +13,10 @@ from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 
-from amends._shared.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
-from amends._shared.repair import INFORMATIONAL, cause_name, repair_advice
-from amends._shared.tracing import untraced
-from amends._support.polls import is_polling
+from amends._client.polls import is_polling
+from amends._network.tracing import untraced
+from amends._text.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
+from amends._warnings.repair import INFORMATIONAL, cause_name, repair_advice
 from amends.errors import AmendsError, CoordinatorUnavailableError
 from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DeadLetter, Direction, Intent, Saga
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 
 import grpc
 
-from amends._shared.tracing import untraced
+from amends._network.tracing import untraced
 from amends.errors import AmendsError
 
 WINDOW_SIZE = 32

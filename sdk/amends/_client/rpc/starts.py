@@ -26,9 +26,9 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
-from amends._shared import headers
-from amends._shared.batching import SILENCE_S, STATUS_CODES, ClientStream, DescriptorSet, StreamEndedError
-from amends._shared.tracing import untraced
+from amends._network.tracing import untraced
+from amends._protocol import headers
+from amends._protocol.batching import SILENCE_S, STATUS_CODES, ClientStream, DescriptorSet, StreamEndedError
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.internal.v1alpha1.start_service_pb2_grpc import StartServiceStub
 from amends.v1 import saga_service_pb2 as api

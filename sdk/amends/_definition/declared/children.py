@@ -12,9 +12,9 @@ from amends._definition.calls.methods import Call, Child, Method
 from amends._definition.calls.templates import template_of
 from amends._definition.calls.unused_calls import drop_warning, note_described
 from amends._definition.parameters import NO_INPUT
-from amends._definition.payloads import message_class
-from amends._definition.protos.descriptors import descriptor_of
-from amends._shared.definitions.child_sagas import (
+from amends._payloads import message_class
+from amends._payloads.protos.descriptors import descriptor_of
+from amends._protocol.definitions.child_sagas import (
     CHILD_PREFIX,
     CHILDREN_LIMIT_BYTES,
     MAX_DEPTH,

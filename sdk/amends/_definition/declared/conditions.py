@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
-from amends._definition.payloads.value_types import stored_text
 from amends._definition.references import STRING, Reference, Scope, Source, message_reference, source_of
-from amends._shared.payloads.rules import pointless_test
+from amends._payloads.value_types import stored_text
+from amends._protocol.payloads.rules import pointless_test
 from amends.errors import DefinitionError, NotAValueError
 from amends.v1 import saga_definition_pb2 as pb
 

@@ -25,10 +25,10 @@ from amends._definition.declared.steps import (
     check_sources,
     participant_of,
 )
-from amends._definition.protos.descriptors import descriptor_of
 from amends._definition.references import Scope, Shape, Source, message_reference
-from amends._shared.definitions.child_sagas import DEAD_LETTER_PREFIX
-from amends._shared.definitions.step_forms import MAX_CONCURRENCY, MAX_ITEMS
+from amends._payloads.protos.descriptors import descriptor_of
+from amends._protocol.definitions.child_sagas import DEAD_LETTER_PREFIX
+from amends._protocol.definitions.step_forms import MAX_CONCURRENCY, MAX_ITEMS
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
 from amends.v1.dead_letter_notice_pb2 import DeadLetterNotice

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from amends._definition.declared.conditions import condition_of, data_source, response_condition
 from amends._definition.declared.definition import duration_message
 from amends._definition.options import check_duration
-from amends._definition.payloads import message_class
-from amends._definition.protos.descriptors import descriptor_of
 from amends._definition.references import STRING, Source, source_of
-from amends._shared.definitions.waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
-from amends._shared.payloads.rules import OFFSET_DATETIME, field_rule
+from amends._payloads import message_class
+from amends._payloads.protos.descriptors import descriptor_of
+from amends._protocol.definitions.waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
+from amends._protocol.payloads.rules import OFFSET_DATETIME, field_rule
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2 as pb
 

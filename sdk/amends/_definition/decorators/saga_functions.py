@@ -1,4 +1,4 @@
-"""The definition of a saga function: its launch and its signals. `participant._saga_functions` runs the function."""
+"""The definition of a saga function: its launch and its signals. `_functions` runs the function."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from amends._definition.declared.steps import Step
 from amends._definition.decorators.signatures import has_self
 from amends._definition.options import Retry
 from amends._definition.parameters import Parameters
-from amends._definition.payloads import is_payload_class, message_class
-from amends._definition.protos.proto_files import camel_case
 from amends._definition.saga import In, Out, Saga
 from amends._definition.signals import Signal, Value
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._payloads import is_payload_class, message_class
+from amends._payloads.protos.proto_files import camel_case
+from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
 
 DEFAULT_RUNS = 1_000

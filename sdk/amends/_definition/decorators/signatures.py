@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from amends._definition.payloads import codec_of
-from amends._definition.payloads.classes import type_hints, without_none
-from amends._definition.payloads.ignored_annotations import check_annotation
+from amends._payloads import codec_of
+from amends._payloads.classes import type_hints, without_none
+from amends._payloads.ignored_annotations import check_annotation
 from amends.errors import DefinitionError
 
 

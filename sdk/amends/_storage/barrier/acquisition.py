@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from amends._shared.metadata import fit_metadata
-from amends._shared.request_hashes import request_hash
+from amends._protocol.metadata import fit_metadata
+from amends._protocol.request_hashes import request_hash
+from amends._steps import wire
+from amends._steps.context import ActionTarget, Direction, ServedCall, StepContext, StoredAction, is_rejection
+from amends._steps.open_barriers import Answer
+from amends._steps.refusals import Rejected, with_code
 from amends._storage.barrier import ownership, terms
 from amends._storage.barrier.errors import BarrierUseError, UndecidedError
 from amends._storage.barrier.rules import Query, RowState, Rule, is_recorded, lookup_of, rule_for
-from amends.participant import _wire as wire
-from amends.participant._open_barriers import Answer
-from amends.participant.context import ActionTarget, Direction, ServedCall, StepContext, StoredAction, is_rejection
-from amends.participant.errors import Rejected, with_code
 
 if TYPE_CHECKING:
+    from amends._steps.open_barriers import Verdict
     from amends._storage.barrier.store import Row, Store
-    from amends.participant._open_barriers import Verdict
 
 NEVER_PURGED = timedelta(minutes=10)
 """Younger steps skip the horizon check. A purge keeps at least an hour; the difference allows for clock skew."""

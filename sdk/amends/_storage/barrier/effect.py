@@ -17,15 +17,15 @@ from enum import StrEnum
 import grpc
 from google.protobuf.message import Message
 
+from amends._steps import wire
+from amends._steps.context import ActionTarget, Direction, StepKind, StoredAction
+from amends._steps.open_barriers import Answer, Verdict
+from amends._steps.refusals import Rejected
 from amends._storage.barrier import acquisition
 from amends._storage.barrier.errors import UndecidedError
 from amends._storage.barrier.life_cycle import BarrierWork
 from amends._storage.barrier.rules import RowState, Rule
 from amends._storage.barrier.store import Row, Store, Values
-from amends.participant import _wire as wire
-from amends.participant._open_barriers import Answer, Verdict
-from amends.participant.context import ActionTarget, Direction, StepKind, StoredAction
-from amends.participant.errors import Rejected
 
 
 class EffectState(StrEnum):

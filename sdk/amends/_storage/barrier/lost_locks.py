@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
-from amends._shared import headers
-from amends._support.optional_classes import is_any_of
+from amends._process.optional_classes import is_any_of
+from amends._protocol import headers
 
 if TYPE_CHECKING:
-    from amends.participant.context import StepContext
+    from amends._steps.context import StepContext
 
 log = logging.getLogger("amends.barrier")
 

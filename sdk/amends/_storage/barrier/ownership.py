@@ -15,13 +15,13 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from amends._definition.protos.proto_files import method_aliases, method_messages
-from amends._shared import headers
-from amends._shared.request_hashes import encodings_of, request_hash
+from amends._payloads.protos.proto_files import method_aliases, method_messages
+from amends._protocol import headers
+from amends._protocol.request_hashes import encodings_of, request_hash
 
 if TYPE_CHECKING:
+    from amends._steps.context import ServedCall, StepContext
     from amends._storage.barrier.store import Row, Store
-    from amends.participant.context import ServedCall, StepContext
 
 MAX_CLOCK_SKEW = timedelta(days=1)
 """A step time that is further ahead identifies nothing. It is a rehearsal's, and they all begin at one time."""

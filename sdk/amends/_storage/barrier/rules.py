@@ -17,7 +17,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from amends.participant.context import Direction, StepKind
+from amends._steps.context import Direction, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

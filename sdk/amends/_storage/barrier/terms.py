@@ -5,15 +5,15 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from amends._shared import headers
-from amends._shared.payloads.reading import UnreadableFieldError, holds
-from amends.participant.context import StoredAction
+from amends._protocol import headers
+from amends._protocol.payloads.reading import UnreadableFieldError, holds
+from amends._steps.context import StoredAction
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
+    from amends._steps.context import StepContext
     from amends._storage.barrier.store import Row
-    from amends.participant.context import StepContext
 
 
 def is_action_replay(step: StepContext) -> bool:

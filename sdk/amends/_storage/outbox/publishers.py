@@ -7,7 +7,7 @@ import inspect
 from concurrent.futures import Future
 from typing import cast
 
-from amends._shared.threads import ThreadPool
+from amends._process.threads import ThreadPool
 from amends._storage.outbox.event import Event, Publisher
 
 MAX_THREADS = 32

@@ -10,7 +10,7 @@ import threading
 import uuid
 from typing import TYPE_CHECKING
 
-from amends._shared.tracing import outside_trace
+from amends._network.tracing import outside_trace
 from amends._storage.outbox.early_starts import EarlyStarts
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.lease import LeaseLostError, RelayLease

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 from google.protobuf.message import Message
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from amends._steps.context import current_step_or_none
 from amends._storage.outbox.errors import OutboxUseError
-from amends.participant.context import current_step_or_none
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -13,13 +13,13 @@ from amends._client.client import SagaClient
 from amends._client.start_requests import StoredStart, saga_and_input, start_request
 from amends._definition.options import check_identifier
 from amends._definition.saga import Saga, has_locks
-from amends._shared.definitions.locks import lock_values
-from amends._shared.metadata import LABEL_COUNT_LIMIT, SAGA_ID, label_problem, metadata_problems
+from amends._protocol.definitions.locks import lock_values
+from amends._protocol.keys import new_saga_id
+from amends._protocol.metadata import LABEL_COUNT_LIMIT, SAGA_ID, label_problem, metadata_problems
 from amends._storage.outbox.errors import PublishError, PublisherUnavailableError
 from amends._storage.outbox.publishers import AsyncPublisher
 from amends._storage.outbox.rows import Row, new_row
 from amends.errors import CoordinatorUnavailableError
-from amends.keys import new_saga_id
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from google.protobuf.message import Message
 
-from amends._definition.payloads import from_message
+from amends._payloads import from_message
 from amends.adk._payloads.arguments import without_fence
 from amends.adk._payloads.values import fields_of, to_json
 from amends.errors import AmendsError

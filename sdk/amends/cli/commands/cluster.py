@@ -9,9 +9,9 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
-from amends._operator.connection import MAX_PAGE_SIZE
-from amends._shared.formats import cut, instant
+from amends._text.formats import cut, instant
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
+from amends.cli.operator.connection import MAX_PAGE_SIZE
 from amends.cli.options import command_group
 from amends.cli.render.show import QUIET, columns, print_lines
 from amends.v1.operator_service_pb2 import ListNodesRequest, ListNodesResponse, Node

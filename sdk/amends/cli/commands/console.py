@@ -11,12 +11,10 @@ from typing import Annotated
 import typer
 
 import amends
-from amends._connection.channel import check_target
-from amends._console.config import DEFAULT_PORT, Config
-from amends._operator.errors import CommandError
-from amends._shared.extras import require_extra
-from amends._shared.formats import escape
-from amends._shared.inputs import variable
+from amends._client.connection.channel import check_target
+from amends._process.extras import require_extra
+from amends._text.formats import escape
+from amends._text.inputs import variable
 from amends.cli.connection import (
     DEFAULT_COORDINATOR,
     SET_ADDRESS,
@@ -24,7 +22,9 @@ from amends.cli.connection import (
     is_ledger_alone,
     is_ledger_url,
 )
+from amends.cli.console.config import DEFAULT_PORT, Config
 from amends.cli.global_options import credential_options
+from amends.cli.operator.errors import CommandError
 from amends.cli.options import TRACE_URL, TraceUrl, trimmed
 from amends.errors import CredentialsError, EmbeddedError, InvalidAddressError
 
@@ -76,8 +76,8 @@ def console(
 
 
 async def _serve_until_signal(config: Config, ledger_url: str) -> None:
-    from amends._console.server import serve_console
     from amends._embedded.ledger_reader import read_ledger
+    from amends.cli.console.server import serve_console
 
     stopping = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -96,7 +96,7 @@ async def _serve_until_signal(config: Config, ledger_url: str) -> None:
 
 async def serve_dev_console(coordinator: str, port: int) -> None:
     """Serve the console until cancelled. If it cannot start, the coordinator runs without it."""
-    from amends._console.server import serve_console
+    from amends.cli.console.server import serve_console
 
     try:
         config = Config(

@@ -11,17 +11,17 @@ import grpc
 import typer
 from rich.text import Text
 
-from amends._definition.payloads.any_json import dump_json
-from amends._operator.connection import Connection
-from amends._operator.errors import USAGE, CommandError
-from amends._shared.catalogue.emitting import emit
-from amends._shared.catalogue.entries.definitions import UNBUILT_CHILD_INPUT
-from amends._shared.extras import require_extra
-from amends._shared.formats import LONGEST_NAME, cut, instant
+from amends._payloads.any_json import dump_json
+from amends._process.extras import require_extra
+from amends._text.formats import LONGEST_NAME, cut, instant
+from amends._warnings.emitting import emit
+from amends._warnings.entries.definitions import UNBUILT_CHILD_INPUT
 from amends.cli.commands.check import MissingOk, Targets, checked_together
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, definition_json, described_types
 from amends.cli.commands.targets import candidates
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url
+from amends.cli.operator.connection import Connection
+from amends.cli.operator.errors import USAGE, CommandError
 from amends.cli.options import DEFAULT_LIMIT, command_group, trimmed
 from amends.cli.render.check_report import LONGEST_SENTENCE, Checked, print_report
 from amends.cli.render.show import columns, console, print_lines

@@ -16,11 +16,11 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import DecodeError
 
-from amends._operator.errors import USAGE, CommandError
-from amends._operator.json_input import load_json, parse_json
-from amends._operator.payloads import pool_of
-from amends._shared.definitions.child_sagas import child_calls
+from amends._protocol.definitions.child_sagas import child_calls
 from amends.cli.commands.generate import proto_name, run_protoc
+from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.json_input import load_json, parse_json
+from amends.cli.operator.payloads import pool_of
 from amends.cli.options import user_path
 from amends.v1.saga_definition_pb2 import SagaDefinition
 

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from amends._operator.errors import USAGE, CommandError
-from amends._shared.inputs import as_utf8
+from amends._text.inputs import as_utf8
+from amends.cli.operator.errors import USAGE, CommandError
 from amends.cli.options import user_path
 
 

@@ -20,11 +20,11 @@ from typing import Annotated
 import typer
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from amends._definition.protos.descriptors import unknown_methods
-from amends._operator.errors import CommandError
+from amends._payloads.protos.descriptors import unknown_methods
 from amends.cli.commands.proto_sources import converted_sources
+from amends.cli.operator.errors import CommandError
 from amends.cli.options import user_path
-from amends.protos import ANNOTATIONS, include_directory
+from amends.cli.protos import ANNOTATIONS, include_directory
 from amends.v1.annotations_pb2 import StepOptions
 
 PLUGINS = ("protoc-gen-mypy", "protoc-gen-mypy_grpc")

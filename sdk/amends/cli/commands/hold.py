@@ -11,11 +11,11 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
-from amends._operator.errors import CommandError
-from amends._operator.filters import read_enum
-from amends._operator.holds import unmatched_holds
-from amends._shared.formats import cut, enum_word, instant
+from amends._text.formats import cut, enum_word, instant
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.filters import read_enum
+from amends.cli.operator.holds import unmatched_holds
 from amends.cli.options import Reason, command_group, login_name, trimmed
 from amends.cli.render.show import columns, print_lines
 from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest

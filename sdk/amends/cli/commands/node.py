@@ -12,10 +12,10 @@ from uuid import uuid4
 
 import typer
 
-from amends._console.config import DEFAULT_PORT
-from amends._operator.errors import CommandError
-from amends._shared.extras import missing_module, require_extra
+from amends._process.extras import missing_module, require_extra
 from amends.cli.commands.console import serve_dev_console
+from amends.cli.console.config import DEFAULT_PORT
+from amends.cli.operator.errors import CommandError
 from amends.cli.render.events import EventPrinter
 from amends.cli.signals import default_sigint
 

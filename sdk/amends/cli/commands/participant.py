@@ -11,14 +11,14 @@ import typer
 from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
-from amends._operator.connection import MAX_PAGE_SIZE
-from amends._operator.failing import failing_heading
-from amends._operator.filters import read_headers
-from amends._operator.queues import slot_holders
-from amends._shared.formats import LONGEST_NAME, LONGEST_WAIT, cut, instant, time_since
-from amends._shared.inputs import clean
+from amends._text.formats import LONGEST_NAME, LONGEST_WAIT, cut, instant, time_since
+from amends._text.inputs import clean
 from amends.cli.commands.definition_files import Includes, described_types
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
+from amends.cli.operator.connection import MAX_PAGE_SIZE
+from amends.cli.operator.failing import failing_heading
+from amends.cli.operator.filters import read_headers
+from amends.cli.operator.queues import slot_holders
 from amends.cli.options import command_group, trimmed, user_path
 from amends.cli.render.show import BAD, QUIET, columns, print_lines
 from amends.v1.operator_service_pb2 import FailingMethod, GetQueueStatisticsRequest, QueueStatistics, SlotHolder

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from amends._operator.errors import CommandError
-from amends._shared.inputs import as_utf8
+from amends._text.inputs import as_utf8
+from amends.cli.operator.errors import CommandError
 
 _STRING_OR_COMMENT = re.compile(
     rb"""(?P<string>"(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*')|//[^\n]*|/\*.*?\*/""", re.DOTALL

@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
-from amends._operator.bulk import DEFAULT_RATE_PER_S
-from amends._operator.errors import USAGE, CommandError
-from amends._operator.purges import BulkPurge
-from amends._shared.formats import cut
+from amends._text.formats import cut
 from amends.cli.bulk import IdOrFilters, Rate, apply_and_report, names_of, require_id_or_filters
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
+from amends.cli.operator.bulk import DEFAULT_RATE_PER_S
+from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.purges import BulkPurge
 from amends.cli.options import Reason, login_name, with_filters
 from amends.v1.operator_service_pb2 import PurgeSagaRequest
 from amends.v1.saga_service_pb2 import ListSagasRequest

@@ -9,16 +9,16 @@ import sys
 from typing import TYPE_CHECKING
 
 from amends._definition.decorators.python_steps import is_user_step
-from amends._shared.catalogue.emitting import is_accepted
-from amends._shared.catalogue.entries.steps import UNDECLARED_BARRIER, UNDECLARED_DATABASE_WRITES
-from amends.participant._dispatch.call import SendDeclarations
+from amends._steps.call import SendDeclarations
+from amends._warnings.emitting import is_accepted
+from amends._warnings.entries.steps import UNDECLARED_BARRIER, UNDECLARED_DATABASE_WRITES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from types import ModuleType
 
-    from amends._shared.catalogue.kinds import WarningText
-    from amends.participant._dispatch.services import ServedService
+    from amends._steps.services import ServedService
+    from amends._warnings.kinds import WarningText
 
 
 def missing_declarations(modules: Sequence[ModuleType], services: Sequence[ServedService]) -> list[str]:

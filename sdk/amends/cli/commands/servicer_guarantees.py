@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from amends._definition.protos.descriptors import step_options
-from amends._shared.catalogue.emitting import is_accepted
-from amends._shared.catalogue.entries.definitions import UNDECLARED_GUARANTEE
+from amends._payloads.protos.descriptors import step_options
+from amends._warnings.emitting import is_accepted
+from amends._warnings.entries.definitions import UNDECLARED_GUARANTEE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from amends._steps.services import ServedService
     from amends.cli.render.check_report import Checked
-    from amends.participant._dispatch.services import ServedService
 
 
 def undeclared_guarantees(services: Sequence[ServedService], results: Sequence[Checked]) -> list[str]:

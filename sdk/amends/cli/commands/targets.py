@@ -22,15 +22,15 @@ from typing import Any, TypeGuard, cast
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-from amends._definition.protos.proto_files import proto_sources
 from amends._definition.saga import Saga, missing_ok_steps
 from amends._definition.services import Service
-from amends._operator.errors import USAGE, CommandError
-from amends._support.modules import is_existing_file, is_path, module_name, search_in, split_reference
+from amends._payloads.protos.proto_files import proto_sources
+from amends._process.modules import is_existing_file, is_path, module_name, search_in, split_reference
+from amends._steps.python_steps.handlers import services_in
+from amends._steps.services import ServedService, function_services, services_of_class
 from amends.cli.commands.definition_files import read_definition
+from amends.cli.operator.errors import USAGE, CommandError
 from amends.errors import DefinitionError, WrongMessageError
-from amends.participant._dispatch.python_steps.handlers import services_in
-from amends.participant._dispatch.services import ServedService, function_services, services_of_class
 from amends.participant._dry_import import ImportStopped
 from amends.v1.saga_definition_pb2 import SagaDefinition
 

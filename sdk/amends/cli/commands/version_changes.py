@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from amends._shared.catalogue.entries.definitions import CHANGED_LOCKS, CHANGED_WAIT
-from amends._shared.definitions.child_sagas import descendants
-from amends._shared.formats import some_of
+from amends._protocol.definitions.child_sagas import descendants
+from amends._text.formats import some_of
+from amends._warnings.entries.definitions import CHANGED_LOCKS, CHANGED_WAIT
 from amends.cli.connection import connect
 from amends.errors import PermissionDeniedError
 from amends.v1.saga_pb2 import Saga
@@ -16,7 +16,7 @@ from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagaDefinit
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
 
-    from amends._operator.connection import Connection
+    from amends.cli.operator.connection import Connection
     from amends.cli.render.check_report import Checked
     from amends.v1.saga_definition_pb2 import SagaDefinition
     from amends_coordinator.definitions.errors import DefinitionWarning

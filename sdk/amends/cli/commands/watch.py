@@ -11,11 +11,11 @@ import typer
 
 from amends._client.handle import watch_saga
 from amends._client.rpc.transport import Outage
-from amends._operator.connection import Connection
-from amends._operator.errors import CommandError
-from amends._operator.labels import awaits_locks
-from amends._operator.payloads import SagaEncoder
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
+from amends.cli.operator.connection import Connection
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.labels import awaits_locks
+from amends.cli.operator.payloads import SagaEncoder
 from amends.cli.options import DEFAULT_LIMIT, AllCalls, Steps, TraceUrl, trimmed, with_filters
 from amends.cli.render.views import Display, open_view
 from amends.cli.steps import require_calls, require_declared

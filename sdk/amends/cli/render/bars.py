@@ -19,9 +19,9 @@ from operator import itemgetter
 from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
-from amends._operator.labels import step_label
-from amends._operator.timeline import Flag, Kind, Lane, NodeChange, Span, Timeline
-from amends._shared.formats import LONGEST_NAME, cut, cut_middle, duration, instant
+from amends._text.formats import LONGEST_NAME, cut, cut_middle, duration, instant
+from amends.cli.operator.labels import step_label
+from amends.cli.operator.timeline import Flag, Kind, Lane, NodeChange, Span, Timeline
 from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET, milestone_line
 
 MIN_AXIS_COLUMNS = 20

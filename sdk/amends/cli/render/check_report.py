@@ -11,9 +11,9 @@ from typing import Any as Json
 from rich.console import Console
 from rich.text import Text
 
-from amends._shared.catalogue.emitting import is_accepted
-from amends._shared.catalogue.entries.definitions import LONG_LOCK
-from amends._shared.formats import cut
+from amends._text.formats import cut
+from amends._warnings.emitting import is_accepted
+from amends._warnings.entries.definitions import LONG_LOCK
 from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from amends._operator.diagnosis import failure_text, unproven_title
-from amends._operator.labels import LAUNCH_ADVICE
-from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
-from amends._shared.repair import cause_name, resolution_advice
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._protocol.saga_functions import LAUNCH_STEP
+from amends._text.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
+from amends._warnings.repair import cause_name, resolution_advice
+from amends.cli.operator.diagnosis import failure_text, unproven_title
+from amends.cli.operator.labels import LAUNCH_ADVICE
 from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
 from amends.v1.saga_pb2 import Outcome
 

@@ -16,10 +16,26 @@ from rich.console import Console
 from rich.text import Text
 from rich.tree import Tree
 
-from amends._operator.diagnosis import assumptions
-from amends._operator.functions import SignalNote, function_notes, late_abort
-from amends._operator.history import Milestone
-from amends._operator.labels import (
+from amends._client.polls import is_polling
+from amends._protocol.saga_functions import LAUNCH_STEP
+from amends._text.formats import (
+    LONGEST_ERROR,
+    LONGEST_NAME,
+    LONGEST_TEXT,
+    LONGEST_WAIT,
+    cut,
+    duration,
+    enum_word,
+    escape,
+    instant,
+    micros,
+    some_of,
+    trace_id_of,
+)
+from amends.cli.operator.diagnosis import assumptions
+from amends.cli.operator.functions import SignalNote, function_notes, late_abort
+from amends.cli.operator.history import Milestone
+from amends.cli.operator.labels import (
     attempt_label,
     awaits_child,
     due_label,
@@ -39,26 +55,10 @@ from amends._operator.labels import (
     waiters_label,
     work_label,
 )
-from amends._operator.payloads import Texts, row_id
-from amends._operator.python_text import one_line
-from amends._operator.summary import Fold, Loop, Summary, summarize
-from amends._operator.timeline import split_attempts
-from amends._shared.formats import (
-    LONGEST_ERROR,
-    LONGEST_NAME,
-    LONGEST_TEXT,
-    LONGEST_WAIT,
-    cut,
-    duration,
-    enum_word,
-    escape,
-    instant,
-    micros,
-    some_of,
-    trace_id_of,
-)
-from amends._shared.saga_functions import LAUNCH_STEP
-from amends._support.polls import is_polling
+from amends.cli.operator.payloads import Texts, row_id
+from amends.cli.operator.python_text import one_line
+from amends.cli.operator.summary import Fold, Loop, Summary, summarize
+from amends.cli.operator.timeline import split_attempts
 from amends.v1.operator_service_pb2 import AuditEntry
 from amends.v1.saga_pb2 import Attempt, DeadLetter, Direction, Failure, Intent, Resolution, Saga, SagaLock
 

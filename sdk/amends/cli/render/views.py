@@ -13,8 +13,10 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.live import Live
 from rich.text import Text
 
-from amends._operator.functions import Details
-from amends._operator.labels import (
+from amends._client.polls import is_polling
+from amends._text.formats import LONGEST_ERROR, LONGEST_NAME, cut, instant, micros
+from amends.cli.operator.functions import Details
+from amends.cli.operator.labels import (
     awaits_child,
     awaits_locks,
     ignored_label,
@@ -26,11 +28,9 @@ from amends._operator.labels import (
     step_label,
     waiters_label,
 )
-from amends._operator.payloads import SagaEncoder, Texts
-from amends._operator.summary import WHOLE_INTENTS, Fold, Loop, Summary, has_failed, summarize
-from amends._operator.timeline import MAX_LANES, timeline
-from amends._shared.formats import LONGEST_ERROR, LONGEST_NAME, cut, instant, micros
-from amends._support.polls import is_polling
+from amends.cli.operator.payloads import SagaEncoder, Texts
+from amends.cli.operator.summary import WHOLE_INTENTS, Fold, Loop, Summary, has_failed, summarize
+from amends.cli.operator.timeline import MAX_LANES, timeline
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
 from amends.cli.render.show import (

@@ -18,7 +18,7 @@ from langgraph.errors import GraphDrained, GraphInterrupt, ParentCommand
 from langgraph.pregel import Pregel
 from langgraph.types import Command, Send
 
-from amends._shared.threads import running_loop
+from amends._process.threads import running_loop
 from amends.langgraph import _internals
 from amends.langgraph._tasks import rollback_reasons as reasons
 from amends.langgraph._tasks.attempts import Attempt, ToolCall

@@ -15,9 +15,9 @@ from amends._client.client import SagaClient
 from amends._client.loop_thread import Runner
 from amends._client.rpc.transport import Timeouts, Transport
 from amends._client.sync_client import SyncSagaClient
-from amends._shared.catalogue.entries.rehearsals import WEBHOOK_ALWAYS_RAISES
+from amends._steps.python_steps.declared_barriers import is_async
+from amends._warnings.entries.rehearsals import WEBHOOK_ALWAYS_RAISES
 from amends.errors import CoordinatorUnavailableError, DefinitionError
-from amends.participant._dispatch.python_steps.declared_barriers import is_async
 from amends.testing._matrix.cases import SHORT_TIMEOUT_S
 from amends.testing._matrix.injection.faults import Delivery
 from amends.testing._matrix.world import in_thread

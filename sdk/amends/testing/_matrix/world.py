@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar
 from amends._definition.calls.methods import Call
 from amends._definition.calls.unused_calls import note_used
 from amends._definition.signals import Signal
+from amends._steps import django_connections
 from amends.errors import DefinitionError
-from amends.participant._dispatch import django_connections
 from amends.results import Committed, Compensated, CompensationFailed
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeAlias, cast
 
-from amends._support.failure_points import Failure, Point
-from amends.participant.errors import NotDone
+from amends._steps.failure_points import Failure, Point
+from amends._steps.refusals import NotDone
 
 Error: TypeAlias = type[Exception] | Exception
 Errors: TypeAlias = Error | Sequence[Error]

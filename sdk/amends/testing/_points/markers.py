@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from amends._support.failure_points import AfterEffect, reach, suspend_if_interleaved
+from amends._steps.failure_points import AfterEffect, reach, suspend_if_interleaved
 from amends.testing._points.errors import Errors, InjectedTimeoutError, PointErrors
 from amends.testing._points.proxy import Wrapping, wrap
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from google.protobuf.message import Message
 
-from amends._support.failure_points import AfterEffect, reach, suspend_if_interleaved
+from amends._steps.failure_points import AfterEffect, reach, suspend_if_interleaved
 
 if TYPE_CHECKING:
     from amends.testing._points.errors import PointErrors

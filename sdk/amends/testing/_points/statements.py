@@ -12,11 +12,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from amends._steps.failure_points import Failure, Point
 from amends._storage.barrier.coverage import statement_listeners, watch_django_connections, watch_sqlalchemy
 from amends._storage.dialects import DIALECTS
 from amends._storage.dialects.base import Dialect
-from amends._support.failure_points import Failure, Point
-from amends._support.sql_text import STATEMENT_START
+from amends._storage.sql_text import STATEMENT_START
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
-from amends._shared.threads import ThreadPool
+from amends._process.threads import ThreadPool
 from amends.testing._runtime.external_work import waits_for_lock
 from amends.testing._runtime.stacks import thread_frames
 

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from amends._shared.threads import is_waking
+from amends._process.threads import is_waking
 from amends.testing._runtime.stacks import POOL_MODULES, callers, module_of, task_frames, thread_frames
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from amends.participant.context import Direction, StepKind
+from amends._steps.context import Direction, StepKind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from amends.participant._saga_functions.runs.replaying_run import Run
+    from amends._functions.runs.replaying_run import Run
     from amends_coordinator.rehearsal import Answer
 
 T = TypeVar("T")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from amends.participant._open_barriers import about_to_commit
-from amends.participant.context import Direction, StepKind
+from amends._steps.context import Direction, StepKind
+from amends._steps.open_barriers import about_to_commit
 from amends.testing._runtime.fault import CallSite, Change, RunFactory, WriteSite
 from amends.testing._runtime.in_process import ProcessDied
 from amends.testing._runtime.journal import (

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import grpc
 import grpc.aio
 
-from amends._shared.long_steps import WATCH_PATH
-from amends.participant._dispatch.servers.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
+from amends._protocol.long_steps import WATCH_PATH
+from amends._steps.servers.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
 from amends.testing._runtime.pacing import current_call
 from amends.testing._runtime.virtual_time import handling
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 
-    from amends.participant._dispatch.servers.error_masking import Handler
-    from amends.participant._dispatch.servers.local_calls import Serve
+    from amends._steps.servers.error_masking import Handler
+    from amends._steps.servers.local_calls import Serve
 
 
 T = TypeVar("T")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._protocol.saga_functions import LAUNCH_STEP
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from amends.participant.context import REPORTING_TASK
+from amends._steps.context import REPORTING_TASK
 from amends.testing._runtime.external_work import Activity, Descriptors, Threads, is_sleep
 from amends.testing._runtime.stacks import module_of, task_frames
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import selectors
     from collections.abc import Hashable, Iterable, Iterator
 
-    from amends.participant._reports import Reports
+    from amends._steps.reports import Reports
 
 HANDLER_SILENCE_S = 0.1
 """Real seconds of silence before pending work yields to a handler's sleep."""
@@ -65,7 +65,7 @@ FEW_TIMERS = 32
 
 _TIMEOUT_WORDS = ("timeout", "cancel", "set_exception", "_release_waiter")
 _OWN_PACKAGES = ("amends.", "amends_coordinator.")
-_DISPATCHER = "amends.participant._dispatch.step_calls"
+_DISPATCHER = "amends._steps.step_calls"
 """It may set a timer in a handler's task to notice a blocked loop. The handler does not wait for that timer."""
 _PRIMITIVES = frozenset({"asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks"})
 

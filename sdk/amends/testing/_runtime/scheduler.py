@@ -25,9 +25,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
-from amends._shared.threads import wait_for_result
-from amends._support.failure_points import is_interleaved
-from amends.participant.context import current_step_or_none
+from amends._process.threads import wait_for_result
+from amends._steps.context import current_step_or_none
+from amends._steps.failure_points import is_interleaved
 from amends.testing._runtime.schedules import Point
 from amends.testing._runtime.stacks import WATCHDOG
 from amends.testing._runtime.transactions import Transactions

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 FRAMES_SHOWN = 4
 
-POOL_MODULES = ("concurrent.futures.thread", "amends._shared.threads")
+POOL_MODULES = ("concurrent.futures.thread", "amends._process.threads")
 
 WATCHDOG = "amends-watchdog"
 """The name of the threads that only watch a run."""

@@ -22,8 +22,8 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, cast
 from weakref import ref
 
-from amends._shared.threads import running_loop
-from amends._support.failure_points import reach
+from amends._process.threads import running_loop
+from amends._steps.failure_points import reach
 from amends.testing._runtime.scheduler import IN_SDK, current_lane
 from amends.testing._runtime.stacks import without_gc
 

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import text
 
 from amends import Rejected
-from amends._shared.request_hashes import encodings_of, hashes_header, request_hash
+from amends._protocol.request_hashes import encodings_of, hashes_header, request_hash
 from tests.support.barrier.participant import SERVICE, Step
 from timeline.v1 import timeline_pb2 as pb
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import sessionmaker
 
 import amends.django
 from amends import Compensated, Guarantee, Saga, Service, barrier, current_step
-from amends.participant._dispatch.python_steps import handlers
+from amends._steps.python_steps import handlers
 from amends.testing import Rehearsal, run
 from tests.support.barrier.django_participant import django_database_at
 from tests.support.barrier.drivers import other_drivers

@@ -18,7 +18,7 @@ from sqlalchemy.orm import sessionmaker
 
 import amends.django
 from amends import Codes, Guarantee, Rejected, Saga, Service, barrier
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.testing import OperatorRequiredError, Rehearsal, run
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import TerminateSagaRequest

@@ -12,8 +12,8 @@ from google.rpc.status_pb2 import Status
 
 from amends._client.rpc.send_window import SendWindow
 from amends._client.rpc.transport import Timeouts, Transport
-from amends._shared import headers
-from amends._shared.release import RELEASE
+from amends._protocol import headers
+from amends._protocol.release import RELEASE
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.saga_service_pb2 import GetReleaseResponse, GetSagaRequest
 from tests.support.ports import CLOSED_ADDRESS

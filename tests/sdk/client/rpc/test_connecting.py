@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 import pytest
 
-from amends._connection.channel import CHANNEL_OPTIONS
+from amends._client.connection.channel import CHANNEL_OPTIONS
 from amends_coordinator.calls.channels import channel_options
 from tests.support.scenarios.frames import RawResponse, message, raw_response_server
 

@@ -9,13 +9,13 @@ import grpc
 import pytest
 
 from amends import Announcer, CoordinatorUnavailableError, InvalidAddressError, ParticipantServer, SagaClient
+from amends._client.connection import failover
 from amends._client.rpc.notices import Notices
 from amends._client.rpc.transport import BUSY_LIMIT_S, Outage
-from amends._connection import failover
-from amends._operator import bulk
-from amends._operator.errors import CommandError
-from amends._operator.reruns import BulkRerun
 from amends.cli import connection
+from amends.cli.operator import bulk
+from amends.cli.operator.errors import CommandError
+from amends.cli.operator.reruns import BulkRerun
 from amends.v1.operator_service_pb2 import RerunSagaRequest, TerminateSagaRequest
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import AbortSagaRequest, GetSagaRequest, ListSagasRequest, WaitSagaRequest

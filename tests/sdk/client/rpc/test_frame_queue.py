@@ -2,7 +2,7 @@
 
 import pytest
 
-from amends._shared.batching import FRAME_COUNT, FrameQueue
+from amends._protocol.batching import FRAME_COUNT, FrameQueue
 
 pytestmark = pytest.mark.unit
 

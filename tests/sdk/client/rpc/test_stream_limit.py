@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from amends import ClientClosedError, Committed, Credentials, SagaClient, SyncSagaClient
-from amends._connection import failover
-from amends._connection.channel import open_channel
+from amends._client.connection import failover
+from amends._client.connection.channel import open_channel
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ExecuteStepRequest, StartSagaRequest, WaitSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub, add_SagaServiceServicer_to_server

@@ -12,7 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from grpc import StatusCode
 
 from amends import Codes, CompensationFailurePolicy, Guarantee, OnUnknown, Retry, Saga
-from amends._definition.protos.descriptors import step_options
+from amends._payloads.protos.descriptors import step_options
 from amends.v1 import annotations_pb2 as codes
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.validation.registration import resolve

@@ -17,7 +17,7 @@ from amends import (
     SyncRunningSaga,
 )
 from amends._client.signals import signal_request
-from amends._shared.headers import MAX_RESPONSE_BYTES
+from amends._protocol.headers import MAX_RESPONSE_BYTES
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.engine.commands import CommandRunner
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, first_of, now_s

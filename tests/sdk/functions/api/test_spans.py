@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import StatusCode
 
 from amends import Committed, RunningSaga, SyncRunningSaga
-from amends.participant._saga_functions.api import running_saga
+from amends._functions.api import running_saga
 from tests.sdk.functions.shop import MINUTE, Item
 from tests.support.virtual_time import on_virtual_time
 

@@ -9,7 +9,7 @@ import pytest
 
 from amends import Committed, Rejected, Retry, RunningSaga, Saga, StepRejected, SyncRunningSaga
 from amends._client.rpc.transport import Transport
-from amends.participant._saga_functions.worker import Worker
+from amends._functions.worker import Worker
 from tests.sdk.functions.shop import MINUTE, Event, Item, now_s
 from tests.support.virtual_time import on_virtual_time
 from typed.v1.typed_pb2 import ChargeRequest

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from amends import Committed, Rejected, RunningSaga, SyncRunningSaga
-from amends.participant._saga_functions.worker import _RunSession
+from amends._functions.worker import _RunSession
 from amends.v1.operator_service_pb2 import Hold, PlaceHoldRequest, ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_pb2 import Intent

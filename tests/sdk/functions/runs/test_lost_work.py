@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from amends import Committed, RunningSaga, Signal, StepFailed
-from amends._operator.functions import function_notes
+from amends.cli.operator.functions import function_notes
 from tests.sdk.functions.shop import MINUTE, SECOND, Event, Item, at, fault_code, first_of
 from tests.support.virtual_time import on_virtual_time
 

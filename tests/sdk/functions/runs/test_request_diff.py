@@ -8,8 +8,8 @@ import pytest
 
 from amends import RunningSaga
 from amends._client.arguments import pack
-from amends._definition.payloads import to_message
-from amends.participant._saga_functions.runs.request_diff import describe_difference
+from amends._functions.runs.request_diff import describe_difference
+from amends._payloads import to_message
 from amends.v1.saga_service_pb2 import Suspension
 from tests.sdk.functions.shop import SECOND, Item
 from tests.support.virtual_time import on_virtual_time

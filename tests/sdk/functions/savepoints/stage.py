@@ -5,7 +5,7 @@ import inspect
 from contextlib import asynccontextmanager
 
 from amends import RunningSaga, SyncRunningSaga, TryLater
-from amends.participant._saga_functions.runs.replaying_run import Run
+from amends._functions.runs.replaying_run import Run
 from amends.testing import Rehearsal
 from amends.testing._runtime.fault import NoFault, RunFactory
 from tests.sdk.functions.shop import HOUR, Item, Shop

@@ -10,7 +10,7 @@ from functools import partial
 
 import grpc
 
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.errors import (
     AbortPendingError,
     NoReplyError,

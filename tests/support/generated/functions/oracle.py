@@ -26,7 +26,7 @@ from collections import Counter, defaultdict
 
 from amends._client.handle import unpack
 from amends._definition.signals import reply_class
-from amends._shared.saga_functions import REPLY_INFIX
+from amends._protocol.saga_functions import REPLY_INFIX
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 from tests.support.generated.evidence import BY_HAND
 from tests.support.generated.functions.actors import FIRST_VALUE

@@ -6,7 +6,7 @@ import grpc
 
 from agent_shop.services import Money, Receipt, payments
 from amends import SyncStepInterceptor
-from amends._definition.payloads import to_message
+from amends._payloads import to_message
 from amends.participant import service_handler
 from tests.support.participant.serving import as_step
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from amends import Rejected, RunningSaga, Saga, Service, TryLater
-from amends._operator.labels import outcome_label
+from amends.cli.operator.labels import outcome_label
 from amends.testing import Rehearsal, run
 from amends.v1.saga_pb2 import Intent
 from amends_coordinator.engine.settings import ABORT_GRACE_S, REPORT_GRACE_S

@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 import amends
 from amends import ParticipantServer, Rejected, Retry, Saga, SagaClient, Service
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.scenarios.processes import coordinator
 from tests.support.waiting import pause
 

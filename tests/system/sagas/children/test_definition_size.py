@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from amends import Committed, DefinitionError, Saga, Service
 from amends._definition.declared import children
-from amends._shared.definitions.child_sagas import REGISTRATION_LIMIT_BYTES
+from amends._protocol.definitions.child_sagas import REGISTRATION_LIMIT_BYTES
 from amends.cli.app import app
 from amends.cli.commands.check import checked_definition, checked_together
 from amends.cli.commands.targets import Candidate

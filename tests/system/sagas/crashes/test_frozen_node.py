@@ -15,12 +15,12 @@ import pytest
 
 from agent_shop.database import open_database, sessions
 from amends import Committed, ParticipantServer, Saga, SagaClient, Service, SyncSagaClient, outbox
-from amends._connection import failover
-from amends._console.app import create_app
-from amends._console.config import Config
-from amends._console.visit import Backend
-from amends._operator.bulk import BulkRun
+from amends._client.connection import failover
 from amends.cli import connection
+from amends.cli.console.app import create_app
+from amends.cli.console.config import Config
+from amends.cli.console.visit import Backend
+from amends.cli.operator.bulk import BulkRun
 from amends.errors import SagaNotFoundError
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ListHoldsRequest, RetryDeadLetterRequest
 from amends.v1.registry_service_pb2 import ListParticipantsRequest

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 from amends import CoordinatorUnavailableError, ParticipantServer
 from amends._client.rpc.transport import Timeouts, Transport
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.ledger.proxy import PostgresProxy
 from tests.support.ports import CLOSED_ADDRESS
 from tests.support.scenarios.coordinator import in_process_coordinator

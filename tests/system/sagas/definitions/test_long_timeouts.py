@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from amends import DefinitionError, Saga
-from amends._shared.definitions.child_sagas import needs_format_8
+from amends._protocol.definitions.child_sagas import needs_format_8
 from amends.cli.app import app
 from amends.cli.commands.check import checked_definition
 from amends.testing import Rehearsal, run

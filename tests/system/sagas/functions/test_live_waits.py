@@ -121,8 +121,8 @@ async def test_late_cancel_is_refused_at_every_node(listener, postgres_ledger, t
 
 
 async def test_shared_poll_sees_an_outcome_that_another_node_records(relayed, postgres_ledger, tmp_path, monkeypatch):
-    monkeypatch.setattr("amends.participant._saga_functions.runs.calls.DIRECT_POLLS", 0)
-    monkeypatch.setattr("amends.participant._saga_functions.runs.calls.STEP_WAIT_S", 60)
+    monkeypatch.setattr("amends._functions.runs.calls.DIRECT_POLLS", 0)
+    monkeypatch.setattr("amends._functions.runs.calls.STEP_WAIT_S", 60)
     async with (
         in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as owner,
         in_process_coordinator(tmp_path, ledger_url=postgres_ledger) as other,

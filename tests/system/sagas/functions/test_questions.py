@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from amends import NoReplyError, ReplyTimeoutError, SagaClient, SignalRefusedError, SyncSagaClient
-from amends.participant._saga_functions.api.inbox import Inbox
+from amends._functions.api.inbox import Inbox
 from amends.v1.operator_service_pb2 import ReleaseHoldRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2 import WaitSagaRequest
@@ -96,7 +96,7 @@ async def test_merged_signals_need_no_read_of_the_other_rows(tmp_path, monkeypat
 
     is_live = asyncio.Event()
     monkeypatch.setattr(Inbox, "receive", stay_alive)
-    monkeypatch.setattr("amends.participant._saga_functions.runs.replaying_run.RUN_IDLE_TIMEOUT_S", 400)
+    monkeypatch.setattr("amends._functions.runs.replaying_run.RUN_IDLE_TIMEOUT_S", 400)
     async with in_process_coordinator(tmp_path) as node, box_office(node.address):
         handle = await node.client.start(sell(), saga_id="s")
         await is_live.wait()

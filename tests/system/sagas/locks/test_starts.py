@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 
 import amends
 from amends import Saga, Service, outbox
-from amends._operator.payloads import pool_of
 from amends.cli.app import app
+from amends.cli.operator.payloads import pool_of
 from amends.v1.saga_definition_pb2 import Lock
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, RegisterSagaDefinitionRequest, StartSagaRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from amends import Committed, Compensated
-from amends.participant._dispatch.limits.limiter import KEEP_S
+from amends._steps.limits.limiter import KEEP_S
 from amends_coordinator.engine.execution.long_calls import SHUTDOWN_LAG_S
 from tests.support.restores import half_done
 from tests.support.restores.half_done import NAME_TAKEN, SLOT_COUNT, TROUBLED_CHUNK, Review

@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 
 from amends import CompensationFailed, ParticipantServer, Rejected, Retry, Saga, Service
 from amends._client.rpc.notices import Notices
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends._steps.refusals import with_code
 from amends.cli.app import app
-from amends.participant.errors import with_code
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import pause
 from tests.system.sagas.locks.desk import Job, desk, quick

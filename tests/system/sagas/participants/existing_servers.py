@@ -10,7 +10,7 @@ import grpc
 from google.rpc import error_details_pb2, status_pb2
 
 from amends import Announcer, ParticipantServer, StepInterceptor, SyncStepInterceptor, barrier, current_step
-from amends.participant.errors import OutcomeUnknownError
+from amends._steps.refusals import OutcomeUnknownError
 from tests.support.docs.pages import DOCS, named_files
 from timeline.v1 import timeline_pb2 as pb
 from timeline.v1.timeline_pb2_grpc import BarrierServiceServicer, add_BarrierServiceServicer_to_server

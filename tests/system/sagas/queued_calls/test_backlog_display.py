@@ -9,9 +9,9 @@ import pytest
 from typer.testing import CliRunner
 
 from amends._client.rpc.notices import blocked_message
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from amends.errors import WaitTimeoutError
 from tests.support.scenarios.backlog import HEAD, MAIL, METHOD, TAIL, backlog
 

@@ -12,8 +12,8 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from amends import Committed, ParticipantServer, Retry, RunningSaga, Service, current_step
+from amends._steps.concurrency import KeyMemory
 from amends.barrier import TABLES
-from amends.participant._dispatch.concurrency import KeyMemory
 from tests.support.scenarios.commands import cli, until_listed
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually, pause

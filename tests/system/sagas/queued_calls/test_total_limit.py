@@ -22,9 +22,9 @@ from amends import (
     TryLater,
     current_step,
 )
-from amends._console.config import Config
-from amends._console.server import serve_console
-from amends._shared import long_steps
+from amends._protocol import long_steps
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.api.samples import files_of
 from tests.support.processes import free_port
 from tests.support.scenarios.commands import cli, until_listed

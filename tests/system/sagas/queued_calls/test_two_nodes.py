@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from amends import ParticipantServer, Retry, Saga, Service
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.scenarios.commands import cli, until_listed
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.waiting import eventually, pause

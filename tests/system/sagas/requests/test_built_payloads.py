@@ -66,7 +66,7 @@ order.pivot("pay", pay(Payment(order.input.amount, order.input.day, approval.res
 EMBEDDED = """
 import asyncio
 import amends
-from amends._definition.payloads import message_class
+from amends._payloads import message_class
 from saga import Approval, order, payments
 
 async def main():

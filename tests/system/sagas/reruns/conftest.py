@@ -8,9 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 import amends
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.system.sagas.reruns.shop import provider, shop
 
 

@@ -46,7 +46,7 @@ async def test_by_id(client, cli):
 
 
 async def test_filters_select_by_failure_and_need_confirmation(client, cli, monkeypatch):
-    monkeypatch.setattr("amends._operator.reruns.PAGE_SIZE", 2)
+    monkeypatch.setattr("amends.cli.operator.reruns.PAGE_SIZE", 2)
     await roll_back(client, "o-1", "o-2", "o-3", "o-4", "o-5")
     await roll_back(client, "declined", order=Order("a", -1))
     provider.is_down = False

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from amends import Codes, OnUnknown, Rejected, Retry, Saga, Service, TryLater, current_step
-from amends.participant.errors import OutcomeUnknownError, with_code
+from amends._steps.refusals import OutcomeUnknownError, with_code
 from amends.testing import Rehearsal, run
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import TerminateSagaRequest

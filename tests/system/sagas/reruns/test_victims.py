@@ -169,7 +169,7 @@ async def test_reruns_that_share_a_lock_start_one_after_the_other(client, cli, i
 
 @pytest.mark.parametrize(("lock_timeout", "counts"), [(timedelta(0), "2 started"), (timedelta(hours=1), "4 started")])
 async def test_a_rerun_that_keeps_its_lock_does_not_block_the_command(client, cli, monkeypatch, lock_timeout, counts):
-    monkeypatch.setattr("amends._operator.reruns.LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr("amends.cli.operator.reruns.LOCK_WAIT_S", 0.1)
     saga = order_saga(first=lambda saga: saga.lock("account", saga.input.account), lock_timeout=lock_timeout)
     await roll_back(client, "o-1", "o-2", "o-3", saga=saga)
     await roll_back(client, "other", saga=saga, order=Order("b"))

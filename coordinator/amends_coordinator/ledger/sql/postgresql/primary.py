@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 
-from amends._shared.tracing import untraced
+from amends._network.tracing import untraced
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

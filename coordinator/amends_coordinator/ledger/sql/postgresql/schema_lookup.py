@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import func, literal_column, select, table, text
 
-from amends._shared.catalogue.entries.coordinator import OTHER_LEDGERS
+from amends._warnings.entries.coordinator import OTHER_LEDGERS
 from amends_coordinator.logger import get_logger, warn_at_start
 from amends_coordinator.ports.ledger import LedgerSchemaError
 from amends_coordinator.ports.ledger.cluster import EMBEDDED_NAME, Application

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from sqlalchemy import BigInteger, Integer, Text, and_, bindparam, case, false, func, literal, select, true
 
-from amends._shared.repair import LOCK_CHAIN_LIMIT
+from amends._warnings.repair import LOCK_CHAIN_LIMIT
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.core.model.links import Links

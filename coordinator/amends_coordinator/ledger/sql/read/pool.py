@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from amends._shared.threads import ThreadPool
-from amends._shared.tracing import untraced
+from amends._network.tracing import untraced
+from amends._process.threads import ThreadPool
 from amends_coordinator.ledger.sql.connection import unavailable
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 

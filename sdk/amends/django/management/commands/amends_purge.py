@@ -7,12 +7,12 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from amends._shared.inputs import clean
+from amends._steps.refusals import TryLater
 from amends._storage.barrier.errors import UndecidedError
 from amends._storage.barrier.purging import DEFAULT_AGE, DEFAULT_BATCH_SIZE
+from amends._text.inputs import clean
 from amends.django._blocks import purge
 from amends.errors import AmendsError
-from amends.participant.errors import TryLater
 
 
 class Command(BaseCommand):

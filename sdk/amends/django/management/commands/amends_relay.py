@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils.module_loading import import_string
 
 from amends._client.sync_client import SyncSagaClient
-from amends._shared.inputs import clean
+from amends._text.inputs import clean
 from amends.django._relay import Relay
 from amends.errors import AmendsError
 

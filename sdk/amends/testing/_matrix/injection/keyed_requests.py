@@ -6,14 +6,14 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from amends._shared.catalogue.entries.rehearsals import CHANGED_REQUEST
-from amends._shared.catalogue.kinds import WarningText
+from amends._warnings.entries.rehearsals import CHANGED_REQUEST
+from amends._warnings.kinds import WarningText
 from amends.errors import DefinitionError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from amends._support.failure_points import KeyedRequest, Point
+    from amends._steps.failure_points import KeyedRequest, Point
 
 
 _HOST = re.compile(r"[\w.-]+|[\da-fA-F]*:[\da-fA-F]*:[\da-fA-F:]*")  # a name, or an IP address

@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from amends._support.failure_points import listening
-from amends.participant.context import StepKind
+from amends._steps.context import StepKind
+from amends._steps.failure_points import listening
 from amends.testing._matrix.injection.faults import ACTION, Injector
 from amends.testing._points.statements import reporting_statements
 from amends.testing._runtime.in_process import ProcessDied
@@ -29,7 +29,7 @@ from amends_coordinator.rehearsal import Answer, Outcome
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
 
-    from amends._support.failure_points import AfterEffect, Failure, Point
+    from amends._steps.failure_points import AfterEffect, Failure, Point
     from amends.testing._matrix.injection.faults import Controls, Send
     from amends.testing._matrix.injection.keyed_requests import KeyedRequests
     from amends.testing._matrix.injection.progress import Progress

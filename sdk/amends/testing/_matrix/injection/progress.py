@@ -10,7 +10,7 @@ import asyncio
 import concurrent.futures
 from typing import TYPE_CHECKING
 
-from amends._shared.threads import running_loop
+from amends._process.threads import running_loop
 from amends.testing._matrix.injection.faults import WEBHOOK_PAUSE_S
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from amends._definition.declared.steps import StepKind, child_of
 from amends._definition.saga import timeout_of
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.testing._matrix.cases import BACK, EITHER, FORWARD, TRANSIENT_FAULTS, Cases, forced_rollback, lost_replies
 from amends.testing._matrix.checks.invariants import SUCCEEDED
 from amends.testing._matrix.injection import catalogue

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from amends._definition.declared.steps import StepKind
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
 from amends.testing._matrix.cases import EITHER, FORWARD, NO_FAULT, TRANSIENT_FAULTS, baseline_of, rejection_of
 from amends.testing._matrix.checks.family import below, path_in

@@ -26,12 +26,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 import grpc
 
 from amends._definition.saga import timeout_of
-from amends._shared.catalogue.emitting import Collector, emit
-from amends._shared.catalogue.entries.rehearsals import OPERATOR_WITHOUT_FAULT, UNUSED_KEY_CONFLICTS
-from amends._shared.catalogue.kinds import WarningText
-from amends._shared.saga_functions import signal_of, wait_step
+from amends._protocol.saga_functions import signal_of, wait_step
+from amends._steps.wire import error_reason
+from amends._warnings.emitting import Collector, emit
+from amends._warnings.entries.rehearsals import OPERATOR_WITHOUT_FAULT, UNUSED_KEY_CONFLICTS
+from amends._warnings.kinds import WarningText
 from amends.errors import AmendsError, SignalNotExpectedError
-from amends.participant._wire import error_reason
 from amends.results import Compensated
 from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, NO_FAULT, Record
 from amends.testing._matrix.checks.family import Relative, path_in

@@ -20,7 +20,8 @@ from amends._client.client import SagaClient
 from amends._client.rpc.transport import Timeouts, Transport
 from amends._definition.declared.steps import StepKind
 from amends._definition.references import Scope
-from amends._shared.catalogue.entries.rehearsals import PROGRAM_RAISED, SECOND_SAGA
+from amends._steps.refusals import NotDone, OutcomeUnknownError
+from amends._warnings.entries.rehearsals import PROGRAM_RAISED, SECOND_SAGA
 from amends.errors import (
     AmendsError,
     CoordinatorUnavailableError,
@@ -31,7 +32,6 @@ from amends.errors import (
     StepFailed,
     WaitTimeoutError,
 )
-from amends.participant.errors import NotDone, OutcomeUnknownError
 from amends.testing._matrix.cases import (
     BACK,
     COMMITTED,

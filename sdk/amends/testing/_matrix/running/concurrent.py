@@ -22,9 +22,9 @@ from amends._client.start_requests import saga_and_input
 from amends._definition.calls.methods import Call
 from amends._definition.parameters import NO_INPUT
 from amends._definition.saga import Saga, has_locks
-from amends._shared.saga_functions import LAUNCH_STEP
+from amends._functions.runs.replaying_run import Run
+from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
-from amends.participant._saga_functions.runs.replaying_run import Run
 from amends.testing._matrix.cases import COMMITTED, EITHER, NO_FAULT, AnySaga, Cases, FaultCase, InjectorFactory
 from amends.testing._matrix.checks.family import known_signals
 from amends.testing._matrix.injection.faults import COMPENSATION

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from grpc import StatusCode
 
-from amends._shared import headers
-from amends.participant.errors import REFUSAL_CODES
+from amends._protocol import headers
+from amends._steps.refusals import REFUSAL_CODES
 from amends.testing._matrix.injection.faults import ACTION, LOOKUP, DiesBeforeCommit
 from amends.testing._matrix.running.case_runner import REAL_CLOCK_HINT
 from amends.v1.payload_marks_pb2 import RecoveredResponse

@@ -9,9 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from amends._definition.declared.steps import child_of
-from amends._shared.catalogue.entries.rehearsals import LOOKUP_MISSED_ACTION
-from amends._shared.saga_functions import LAUNCH_STEP
-from amends.participant._saga_functions.runs.replaying_run import Run
+from amends._functions.runs.replaying_run import Run
+from amends._protocol.saga_functions import LAUNCH_STEP
+from amends._warnings.entries.rehearsals import LOOKUP_MISSED_ACTION
 from amends.testing._matrix.cases import COMPENSATED, EITHER
 from amends.testing._matrix.checks.family import HANDLER, Relative, path_of, with_path
 from amends.testing._matrix.checks.invariants import REJECTIONS, SEALED, SUCCEEDED, UNKNOWN, ObservedCall

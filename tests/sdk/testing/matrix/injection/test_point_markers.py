@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, MagicMock
 import httpx
 import pytest
 
-from amends._support.failure_points import listening
+from amends._steps.failure_points import listening
 from amends.http._failures import point_of
 from amends.testing import failure_point, with_failure_points
 

@@ -8,9 +8,9 @@ import pytest
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
-from amends._console.config import Config
-from amends._console.server import serve_console
 from amends.cli.app import app
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.scenarios.billing import worker, world
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient

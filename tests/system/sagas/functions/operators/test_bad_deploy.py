@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 from amends import ParticipantServer, Rejected, Retry, RunningSaga, Service
-from amends._operator.bulk import BulkRun
-from amends._operator.connection import Connection
+from amends.cli.operator.bulk import BulkRun
+from amends.cli.operator.connection import Connection
 from amends.errors import CoordinatorError
 from amends.v1 import operator_service_pb2 as pb
 from tests.support.scenarios.billing import Bill, book, reserve, worker, world

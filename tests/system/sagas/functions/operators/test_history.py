@@ -7,8 +7,8 @@ import re
 import pytest
 
 from amends import SignalRefusedError
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.chromium import running_chromium
 from tests.support.scenarios import activation
 from tests.support.scenarios.activation import activate, change_plan

@@ -24,8 +24,8 @@ from amends import (
     StepFailed,
     current_step,
 )
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.chromium import running_chromium
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.races import serving

@@ -10,9 +10,9 @@ from datetime import timedelta
 import pytest
 
 from amends import Rejected, Retry, RunningSaga, Saga, Service, Signal, SyncRunningSaga, TryLater
-from amends._console.pages import sagas as saga_pages
-from amends._operator import retries
-from amends._operator.labels import awaits_retry
+from amends.cli.console.pages import sagas as saga_pages
+from amends.cli.operator import retries
+from amends.cli.operator.labels import awaits_retry
 from amends_coordinator.engine import waits as engine_waits
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.races import serving

@@ -18,7 +18,7 @@ from amends import (
     StepGivenUp,
     TryLater,
 )
-from amends._console.graph import step_states
+from amends.cli.console.graph import step_states
 from tests.support.scenarios.billing import MARKUP, TWICE
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.scenarios.operator_client import OperatorClient, intent_of, state_of

@@ -14,8 +14,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from amends import ParticipantServer, RunningSaga, Service
-from amends._console.config import Config
-from amends._console.server import serve_console
+from amends.cli.console.config import Config
+from amends.cli.console.server import serve_console
 from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.support.telemetry.receiver import receiver
 from tests.support.waiting import eventually
@@ -78,7 +78,7 @@ async def test_rejection_shows_the_decline_without_the_credentials(tmp_path, mon
     own_spans = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(own_spans))
-    monkeypatch.setattr("amends.participant._dispatch.tracing._tracer", provider.get_tracer("amends"))
+    monkeypatch.setattr("amends._steps.tracing._tracer", provider.get_tracer("amends"))
     cases = {f"{client}-{quote}": (client, quote) for client in CLIENTS for quote in QUOTES}
 
     async with (

@@ -1,0 +1,36 @@
+"""Lists what a saga function has received, so that the log of its failure can mask their sensitive fields."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from google.protobuf.message import DecodeError, Message
+
+from amends._definition.decorators.saga_functions import SagaFunction
+from amends._functions.runs.replaying_run import Run
+from amends._functions.runs.steps import AskedCall
+from amends._payloads import message_class, to_message
+from amends._protocol.saga_functions import signal_of
+from amends.errors import AmendsError
+
+
+def received_payloads(function: SagaFunction[Any, Any], request: object, run: Run | None) -> Iterator[Message]:
+    """Yield the input, and each response and signal that the run has delivered."""
+    with suppress(AmendsError):  # The function may have made its input invalid.
+        yield to_message(function.input_class, request)
+
+    kind: type[Any] | None
+    for step in () if run is None else run.asked.values():
+        if isinstance(step, AskedCall):
+            kind = step.call.method.response
+            outcome = step.result
+        else:
+            kind = function.signals.get(signal_of(step.name) or step.name)
+            has_outcome = step.outcome.done() and not step.outcome.cancelled()
+            outcome = step.outcome.result() if has_outcome else None
+
+        if kind is not None and outcome is not None:
+            with suppress(AmendsError, DecodeError):  # The function has not seen such a payload either.
+                yield message_class(kind).FromString(outcome.response.value)

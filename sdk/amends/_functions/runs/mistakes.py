@@ -1,0 +1,240 @@
+"""Finds the mistakes of a saga function. One that could give a wrong result is a *fault*, and fails the run.
+
+A run sends nothing after a fault. So if the history has a write after one, an older release has recorded that write,
+and the damage is done. Such a fault is *excused*: the saga goes on, and the worker logs the fault when the saga ends.
+
+A *loose end*, such as a failure that nothing has read, becomes a fault at the point of no return or at the commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from amends._definition.declared.steps import StepKind
+from amends._definition.signals import EventUses
+from amends._functions.runs import faults
+from amends._functions.runs.branches import Branch, Branches, current_line
+from amends._functions.runs.endings import RunFailedError
+from amends._functions.runs.history import History
+from amends._functions.runs.steps import AskedCall, AskedWait, WatchedOutcome
+from amends._protocol.saga_functions import FUNCTION_FAULT, MAX_STEPS, STEP_CANCELLED, signal_of
+from amends._steps.errors.exception_summaries import origin_text
+from amends._warnings.emitting import is_accepted
+from amends._warnings.entries.functions import (
+    DROPPED_QUESTION,
+    LATE_REJECTION,
+)
+from amends._warnings.kinds import WarningKind, WarningText
+from amends.v1.saga_definition_pb2 import STEP_KIND_RETRIABLE
+from amends.v1.saga_service_pb2 import EndRunRequest, HistoryStep
+
+
+class Mistakes:
+    """The mistakes of one run.
+
+    Attributes:
+        found: The steps or signals that have each kind of warning.
+        excused: The description of each excused fault.
+        unanswered: A weak reference to each question that has no answer yet, by its name and number.
+        events: The signal's name, a weak reference and the uses of each event that an `if` could misread. An event is
+            true even if its value is false.
+        report_now: Logs the warnings without waiting for the end of the run. The worker sets it.
+    """
+
+    def __init__(self, branches: Branches, history: History, asked: Mapping[str, AskedCall | AskedWait]) -> None:
+        self.found: dict[WarningKind, dict[str, None]] = {}
+        self.excused: dict[str, None] = {}
+        self.report_now: Callable[[], None] | None = None
+        self.unanswered: dict[tuple[str, int], Callable[[], object]] = {}
+        self.events: list[tuple[str, Callable[[], object], EventUses]] = []
+        self._faults: dict[str, None] = {}
+        self._pivot: AskedCall | None = None
+        self._early_timeout: AskedWait | None = None
+        self._owed_work: list[Branch] = []  # the tasks that this timeout must not stop
+        self._is_reaction_recorded = False
+        self._branches = branches
+        self._history = history
+        self._asked = asked
+
+    def add_fault(self, fault: faults.Fault, name: str, line: str | None = None) -> None:
+        """Note a fault. By default, its line is that of the saga's method that the current task has called last."""
+        text = fault.describe(name, current_line.get() if line is None else line)
+        if text not in self.excused:
+            self._faults[text] = None
+
+    def require_no_fault(self) -> None:
+        """Fail the run if it has a fault. Call this before anything new is sent."""
+        self._find_dropped()
+        for text in self._faults:
+            raise RunFailedError(FUNCTION_FAULT, text)
+
+    def require_no_loose_end(self, *, has_returned: bool) -> None:
+        self.find_loose_ends(has_returned=has_returned)
+        self.require_no_fault()
+
+    def excuse(self) -> None:
+        """Excuse the faults so far, because the history shows that their damage is done."""
+        self._find_dropped()
+        self.excused |= self._faults
+        self._faults.clear()
+        self._is_reaction_recorded = True
+
+    def note_call(self, step: AskedCall, recorded: HistoryStep | None) -> None:
+        """Look at a call that the function asks for.
+
+        Faults are excused here, and not when the function is next quiet. By then, a blocking function may have gone
+        past its history and made a new one.
+        """
+        if step.is_irreversible and not self._history.has_seen_point_of_no_return:
+            self._pivot = step
+        if self._history.has_seen_point_of_no_return and not step.is_harmless:
+            self._find_misread_events(lambda uses: uses.is_false)
+        if recorded is not None and step.kind is not StepKind.READ_ONLY and not step.on_compensated:
+            self.excuse()
+        if step.kind is StepKind.COMPENSATABLE and not (step.handles_failure or step.is_harmless):
+            step.outcome = WatchedOutcome(lambda: self._check_cancelled(step, recorded))
+
+    def note_roll_back(self) -> None:
+        """A function that takes a "no" for a "yes" would refund a payment that has arrived."""
+        self._find_misread_events(lambda _: True)
+
+    def _check_cancelled(self, step: AskedCall, recorded: HistoryStep | None) -> None:
+        """Past the point of no return, a `call` must succeed, and has no compensation."""
+        if step.stored_kind == STEP_KIND_RETRIABLE or (self._history.has_seen_point_of_no_return and not step.is_sent):
+            self.add_fault(faults.CANCELLED_EFFECT, step.name, step.line)
+            if recorded is not None and (recorded.cancelled or recorded.rejection.reason == STEP_CANCELLED):
+                self.excuse()
+
+    def _find_dropped(self) -> None:
+        """Find what the function has let go of, and so can no longer put right."""
+        unused = self._branches.unused_calls
+        for entry in unused.copy():
+            reference, method, line = entry
+            if reference() is None:
+                unused.remove(entry)
+                self.add_fault(faults.DROPPED_CALL, method, line)
+
+        self._find_misread_events(lambda _: False)
+        self._check_early_timeout(has_returned=False)
+
+    def find_loose_ends(self, *, has_returned: bool) -> None:
+        """Find what the function had to deal with before its point of no return, or before its commit."""
+        self._find_misread_events(lambda _: True)
+        self._check_early_timeout(has_returned=has_returned)
+        for branch in self._branches.failed:
+            self._check_failed_task(branch, has_returned=has_returned)
+
+        calls = [step for step in self._asked.values() if isinstance(step, AskedCall)]
+        for step in calls:
+            is_left_behind = self._branches.is_left_behind(step.branch, has_returned=has_returned)
+            if is_left_behind and step.has_effect_to_read and not step.is_harmless:
+                self.add_fault(faults.UNREAD_EFFECT, step.name, step.line)
+
+        # A call that is still referenced may be used by `compensation=lambda _: call`.
+        if has_returned and not any(callable(step.options.get("compensation")) for step in calls):
+            for _, method, line in self._branches.unused_calls:
+                self.add_fault(faults.DROPPED_CALL, method, line)
+
+    def _check_failed_task(self, branch: Branch, *, has_returned: bool) -> None:
+        step = self._asked.get(branch.unread_failure)
+        # A function can still handle the failure of a `try_call` after its pivot.
+        if step and (has_returned or not (isinstance(step, AskedCall) and step.handles_failure)):
+            self.add_fault(faults.UNREAD_FAILURE, step.name, step.line)
+        if (bug := branch.unread_bug) is not None:
+            self.add_fault(faults.UNREAD_EXCEPTION, type(bug).__name__, _line_of(bug))
+
+        if branch.error is None or branch.was_raised_again:
+            return
+        is_listener = any(step.branch is branch and signal_of(step.name) for step in self._asked.values())
+        if is_listener and has_returned and self._history.has_seen_point_of_no_return:
+            self.add(LATE_REJECTION, branch.rejected_reason)
+        else:
+            self.add_fault(faults.IGNORED_REJECTION, branch.rejected_reason, _line_of(branch.error[0]))
+
+    def add(self, kind: WarningKind, name: str) -> None:
+        """Note a warning about a step or a signal."""
+        self.found.setdefault(kind, {})[name] = None
+
+    def describe(self, kind: WarningKind, saga: str, function: str) -> WarningText | None:
+        """Return the warning for the first name at which a mistake is not accepted, if there is one."""
+        for name in self.found[kind]:
+            warning = kind(f"{saga}.{name}", function=function, name=name, limit=MAX_STEPS)
+            if not is_accepted(warning):
+                return warning
+        return None
+
+    def add_urgent(self, kind: WarningKind, name: str) -> None:
+        """Warn now, and not when the run ends. A loop of short sleeps may stay in one run up to the step limit."""
+        self.add(kind, name)
+        if self.report_now is not None:
+            self.report_now()
+
+    @property
+    def is_past_pivot(self) -> bool:
+        """Whether the function has seen its pivot succeed, or has begun its first retriable step."""
+        pivot = self._pivot
+        is_retrying = pivot is not None and pivot.kind is StepKind.RETRIABLE and pivot.is_sent
+        return self._history.has_seen_point_of_no_return or is_retrying
+
+    def note_outcome(self, step: AskedCall | AskedWait, outcome: HistoryStep) -> None:
+        """Remember whether the latest wait to end began before the point of no return, and has timed out after it.
+
+        The timeout alone is no fault, because it may be a pause or a reminder. Nor is a stop after a signal, which may
+        end a subscription.
+        """
+        self._check_early_timeout(has_returned=False)
+        self._is_reaction_recorded = False
+        if isinstance(step, AskedWait):
+            has_timed_out = outcome.HasField("rejection") or not signal_of(step.name)
+            is_suspect = has_timed_out and step.is_early and not step.is_meant_to_race and self.is_past_pivot
+            self._early_timeout = step if is_suspect else None
+            self._owed_work = self._tasks_with_owed_work() if is_suspect else []
+
+    def _tasks_with_owed_work(self) -> list[Branch]:
+        calls = (step for step in self._asked.values() if isinstance(step, AskedCall))
+        owed = (step for step in calls if step is self._pivot or not (step.is_harmless or step.outcome.done()))
+        return [step.branch for step in owed if step.branch and not step.branch.is_cancelled]
+
+    def _check_early_timeout(self, *, has_returned: bool) -> None:
+        """Find a function that stops the task of its pivot, or of a later step, after such a timeout.
+
+        An order has 30 minutes to be paid. The customer pays in the last one, and invoicing is down. The timer then
+        ends during the invoice's backoff, and the function takes the paid order for an expired one.
+        """
+        wait = self._early_timeout
+        stopped = (task.is_cancelled or (has_returned and self._branches.is_running(task)) for task in self._owed_work)
+        if wait and any(stopped):
+            self._early_timeout = None
+            self.add_fault(faults.INTERRUPTING_WAIT, wait.name, wait.line)
+            # A cancelled task ends only after the function has asked for its next step.
+            if self._is_reaction_recorded and not has_returned:
+                self.excuse()
+
+    def _find_misread_events(self, is_due: Callable[[EventUses], bool]) -> None:
+        """Find the tested events whose values are unread. One that the function still has counts only if it is due."""
+        for entry in self.events.copy():
+            signal, event, uses = entry
+            is_final = event() is None or (uses.test_line is not None and is_due(uses))
+            if is_final or uses.is_read:
+                self.events.remove(entry)
+            if is_final and uses.test_line is not None and not uses.is_read:
+                self.add_fault(faults.UNREAD_EVENT_VALUE, signal, uses.test_line)
+
+    def note_step_failure(self) -> None:
+        """Forget the unused `Call` objects that the function still has. The step's exception may skip their use."""
+        self._find_dropped()
+        self._branches.unused_calls.clear()
+
+    def check_ending(self, ending: EndRunRequest) -> None:
+        """Look for the warnings that depend on how the run ends."""
+        if ending.rejection.step and not ending.undone_steps:
+            return
+
+        for (question, _), reference in self.unanswered.items():
+            # A function that still has the event may answer it after its wait.
+            if reference() is None or ending.WhichOneof("ending") in ("output", "rejection"):
+                self.add(DROPPED_QUESTION, question)
+
+
+def _line_of(error: BaseException) -> str:
+    return origin_text(error).rpartition(" in ")[2]

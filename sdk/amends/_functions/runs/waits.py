@@ -1,0 +1,70 @@
+"""Tells the coordinator which waits a run has, and fetches the outcome of the first that ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from amends._functions.runs.coordinator import POLL_PAUSE_S, STEP_WAIT_S, Coordinator, HandOverError
+from amends._functions.runs.steps import AskedWait
+from amends.v1.saga_service_pb2 import HistoryStep, Suspension
+
+
+class Waits:
+    """The waits of one run.
+
+    Attributes:
+        asked: The waits that may still be open, oldest first.
+        listed: What the coordinator has been sent since the function's last outcome, if anything.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, on_outcome: Callable[[HistoryStep], None], on_error: Callable[[Exception], None]
+    ) -> None:
+        self.asked: list[AskedWait] = []
+        self.listed: Suspension | None = None
+        self._coordinator = coordinator
+        self._on_outcome = on_outcome
+        self._on_error = on_error
+        self._poller: asyncio.Task[None] | None = None
+
+    def suspension(self, outcome_count: int) -> Suspension:
+        """Describe the open waits."""
+        self.asked = [step for step in self.asked if not step.outcome.done()]
+        return Suspension(outcome_count=outcome_count, waits=[step.wait for step in self.asked])
+
+    async def send(self, suspension: Suspension) -> None:
+        """Begin the open waits, and drop all others."""
+        self.reset()
+        self.listed = suspension
+        await self._fetch(suspension, 0)
+
+    def poll(self) -> None:
+        """Fetch the next outcome in the background, until `reset`."""
+        if self.listed is not None and self._poller is None:
+            self._poller = asyncio.Task(self._poll(self.listed.outcome_count), name="poll the waits of a saga function")
+
+    def reset(self) -> None:
+        """Forget the list, which is valid only until the next outcome."""
+        if self._poller is not None:
+            self._poller.cancel()
+        self._poller = None
+        self.listed = None
+
+    async def _poll(self, outcome_count: int) -> None:
+        try:
+            while self._coordinator.has_live_waits:
+                await self._fetch(Suspension(outcome_count=outcome_count), STEP_WAIT_S)
+                await asyncio.sleep(POLL_PAUSE_S)
+        except Exception as error:  # noqa: BLE001 - `Run.drive` raises it
+            self._on_error(error)
+
+    async def _fetch(self, suspension: Suspension, wait_s: float) -> None:
+        outcome = await self._coordinator.listen(suspension, wait_s)
+        if outcome is None:
+            return
+        # A task has come back from a thread and cancelled this wait, just as the coordinator gave it a signal. This run
+        # can no longer deliver that signal. The next run finds it in the history, and delivers it in time.
+        if not any(step.name == outcome.name and not step.outcome.done() for step in self.asked):
+            raise HandOverError
+        self._on_outcome(outcome)

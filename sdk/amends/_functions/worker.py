@@ -1,0 +1,345 @@
+"""Starts the runs that a coordinator launches in this process, and sends their requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import Any, TypeAlias
+
+from google.protobuf.message import Message
+from opentelemetry import context as telemetry_context
+
+from amends._client.added_steps.session import Session
+from amends._client.added_steps.step_requests import StepRequests
+from amends._client.connection.channel import Backoff
+from amends._client.rpc.transport import Transport
+from amends._definition.decorators.saga_functions import SagaFunction
+from amends._functions.invocation import invoke
+from amends._functions.received_payloads import received_payloads
+from amends._functions.runs.coordinator import NO_WAIT_S, STEP_WAIT_S, HandOverError, StepRequest
+from amends._functions.runs.endings import RunFailedError, refused
+from amends._functions.runs.replaying_run import Run
+from amends._network.tracing import untraced
+from amends._protocol.headers import BREAKPOINTS, SAGA_TIME
+from amends._protocol.saga_functions import BREAKPOINT_PAUSE_S, RUN_IDLE_TIMEOUT_S
+from amends._steps.context import StepContext
+from amends._steps.limits.limiter import MAX_WAIT_S, LimitReachedError
+from amends._steps.servers.draining import PAUSE_S
+from amends._steps.step_calls import StepCalls
+from amends._steps.wire import log
+from amends._warnings.emitting import emit
+from amends._warnings.entries.functions import LATE_REJECTION, PAST_FAULT
+from amends.errors import (
+    AmendsError,
+    ClientClosedError,
+    CoordinatorUnavailableError,
+    DriverReplacedError,
+    SagaNotFoundError,
+    SagaNotRunningError,
+    StepNameInUseError,
+)
+from amends.v1.saga_service_pb2 import (
+    EndRunRequest,
+    ExecuteStepRequest,
+    ExecuteStepResponse,
+    GetSagaHistoryRequest,
+    HistoryStep,
+    KeepSagaAliveRequest,
+    OpenSagaRequest,
+    Patch,
+    RegisterSagaDefinitionRequest,
+    Suspension,
+)
+
+_Function: TypeAlias = "SagaFunction[Any, Any]"
+AfterStep: TypeAlias = Callable[[ExecuteStepRequest, ExecuteStepResponse], bool]
+
+KEEP_ALIVE_S = RUN_IDLE_TIMEOUT_S / 4
+BACKLOG_WAIT_S = 2.0
+"""How long a launch waits for this worker's queue of outgoing requests to shrink, before the worker refuses it.
+
+A new run's requests would wait in that queue too. The coordinator would take the run for dead and launch another,
+which would make the queue longer still.
+"""
+HAND_OVER_S = 2.0
+"""How long a stopping worker waits for its runs to send `EndRun`. A run that does not is replaced only after its idle
+timeout."""
+REGISTER_AGAIN_S = 30.0
+"""The delay before a refused definition is sent again. The token may have got a grant, or an upgrade may have ended."""
+
+_RUN_IS_OVER = (
+    ClientClosedError,
+    CoordinatorUnavailableError,
+    DriverReplacedError,
+    SagaNotFoundError,
+    SagaNotRunningError,
+)
+
+
+class Worker:
+    """The live runs of one participant process. `calls` passes it each launch. It owns `transport`, and closes it.
+
+    Attributes:
+        registered: Set once the coordinator has accepted or refused each definition.
+        after_step: Sees each new outcome before the function does, and returns whether to end the run. For tests.
+        new_run: Creates each run. For tests.
+        on_failure: Gets the saga id and the error of each failed run. For tests.
+    """
+
+    def __init__(self, functions: Iterable[_Function], transport: Transport, calls: StepCalls) -> None:
+        self.registered = asyncio.Event()
+        self.after_step: AfterStep | None = None
+        self.new_run: Callable[..., Run] = Run
+        self.on_failure: Callable[[str, RunFailedError], None] | None = None
+        self._transport = transport
+        self._exceptions = calls.exceptions
+        self._slots = {function: asyncio.Semaphore(function.concurrency) for function in functions}
+        self._tasks: dict[tuple[str, int], asyncio.Task[None]] = {}  # by saga id and driver number
+        self._runs: dict[Run, None] = {}
+        self._registering: asyncio.Task[None] | None = None
+        self._is_stopping = False
+        calls.launch = self.launch
+
+    def register(self) -> None:
+        """Register the definitions in the background, so that clients can start these sagas by name.
+
+        If several functions share a name, only the last one is registered.
+        """
+        latest = {function.name: function for function in self._slots}
+        with untraced():
+            self._registering = asyncio.create_task(self._register_all(latest.values()), name="amends-definitions")
+
+    async def launch(self, function: _Function, request: object, step: StepContext) -> None:
+        """Start a run, or raise `LimitReachedError`, which makes the coordinator queue the launch."""
+        slots = self._slots[function]
+        try:
+            await self._transport.wait_for_room(BACKLOG_WAIT_S)
+            async with asyncio.timeout(MAX_WAIT_S if slots.locked() else None):
+                await slots.acquire()
+        except TimeoutError:
+            raise LimitReachedError(function.launch.method.full_name, 0.0, None) from None
+
+        key = step.saga_id, step.attempt
+        if self._is_stopping:
+            slots.release()
+            raise LimitReachedError(function.launch.method.full_name, PAUSE_S, None)
+        if key in self._tasks:  # The same launch has arrived twice, and its run has already begun.
+            slots.release()
+            return
+
+        def forget(_task: object) -> None:
+            del self._tasks[key]
+            slots.release()
+
+        # The run outlives the launch's RPC. Its empty `Context` keeps it from inheriting that RPC's `current_step()`.
+        session = _RunSession(self._transport, step, slots, self.after_step)
+        work = self._run(function, request, session, telemetry_context.get_current())
+        self._tasks[key] = asyncio.create_task(work, name=f"run of saga {step.saga_id}", context=Context())
+        self._tasks[key].add_done_callback(forget)
+
+    async def hand_over(self) -> None:
+        """Refuse launches, and end each run so that another process continues its saga. Safe to repeat."""
+        self._is_stopping = True
+        for run in self._runs:
+            run.end(HandOverError())
+        if self._tasks:
+            await asyncio.wait(self._tasks.values(), timeout=HAND_OVER_S)
+        await self.close()
+
+    async def close(self) -> None:
+        """Drop the runs, and disconnect. Safe to repeat."""
+        self._is_stopping = True
+        await self.drop_runs()
+        await self._transport.close()
+
+    async def drop_runs(self) -> None:
+        """End all tasks without telling the coordinator, as a crash would."""
+        tasks = [task for task in (*self._tasks.values(), self._registering) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _run(
+        self, function: _Function, request: object, session: _RunSession, trace: telemetry_context.Context
+    ) -> None:
+        # The function's own spans belong to the launch's trace. The run's RPCs need no trace context, because the
+        # coordinator puts each step under the saga's span itself.
+        async def traced(run: Run) -> EndRunRequest:
+            telemetry_context.attach(trace)
+            return await invoke(function, run, request)
+
+        with untraced():
+            run = None
+            try:
+                run = self.new_run(session.saga_id, await session.history(), session, StepRequests(function.name))
+                self._runs[run] = None
+                # A breakpoint in a blocking function stops only its thread, so `Run` would fail the function as idle.
+                # One in an async function stops the whole event loop, and `Run` does not count that time.
+                if function.is_blocking and session.launch.header(BREAKPOINTS):
+                    run.idle_timeout_s = BREAKPOINT_PAUSE_S
+                run.mistakes.report_now = partial(self._warn_of_mistakes, function, run)
+                if self._is_stopping:
+                    run.end(HandOverError())
+                ending = await run.drive(partial(traced, run))
+                run.mistakes.check_ending(ending)
+                self._warn_of_mistakes(function, run, has_returned=ending.HasField("output"))
+                for fault in () if ending.HasField("suspension") else run.mistakes.excused:
+                    emit(PAST_FAULT(function.name, fault=fault), saga_id=run.saga_id, repeat=True)
+                await session.end(ending)
+            except _RUN_IS_OVER as error:
+                log.debug("a run has ended: %s", error)
+            except Exception as error:  # noqa: BLE001 - the coordinator must hear of every failure
+                with suppress(AmendsError):  # Without `EndRun`, the coordinator fails the run at its idle timeout.
+                    payloads = received_payloads(function, request, run)
+                    await session.end(self._ending_for(error, function, session.saga_id, payloads))
+            finally:
+                if run is not None:
+                    self._warn_of_mistakes(function, run)  # An exception skips the call above.
+                    run.mistakes.report_now = None  # This breaks a reference cycle.
+                    del self._runs[run]
+                    await run.close()
+
+    def _warn_of_mistakes(self, function: _Function, run: Run, *, has_returned: bool = False) -> None:
+        for kind in run.mistakes.found:
+            if warning := run.mistakes.describe(kind, function.name, function.function.__name__):
+                emit(warning, saga_id=run.saga_id, repeat=has_returned and kind is LATE_REJECTION)
+
+    def _ending_for(
+        self, error: Exception, function: _Function, saga_id: str, payloads: Iterable[Message]
+    ) -> EndRunRequest:
+        if isinstance(error, HandOverError):
+            return EndRunRequest()
+        failed = refused(error)
+        source = f"the saga function {function.function.__name__}"
+        self._exceptions.log(source, failed.__cause__ or failed, f" (saga {saga_id})", payloads)
+        if self.on_failure is not None:
+            self.on_failure(saga_id, failed)
+        return EndRunRequest(error=failed.described_with(self._exceptions.stored_details))
+
+    async def _register_all(self, functions: Iterable[_Function]) -> None:
+        while functions := [function for function in functions if not await self._register(function)]:
+            self.registered.set()
+            await asyncio.sleep(REGISTER_AGAIN_S)
+        self.registered.set()
+
+    async def _register(self, function: _Function) -> bool:
+        """Return whether the coordinator has accepted a definition."""
+        rpc = self._transport.sagas.RegisterSagaDefinition
+        backoff = Backoff()
+        while True:
+            try:
+                request = RegisterSagaDefinitionRequest(definition=function.definition())
+                await self._transport.call_once(rpc, request, doing="registering it")
+            except CoordinatorUnavailableError:  # The participant's own registration logs the outage.
+                await asyncio.sleep(backoff.next_s())
+            except AmendsError as error:
+                if not self.registered.is_set():
+                    log.warning("saga %r cannot be started by name yet: %s", function.name, error)
+                return False
+            else:
+                return True
+
+
+class _RunSession:
+    """The `Coordinator` of a live run. Its driver number is the attempt number of its launch."""
+
+    def __init__(
+        self, transport: Transport, launch: StepContext, slots: asyncio.Semaphore, after_step: AfterStep | None
+    ) -> None:
+        self.launch = launch
+        self.saga_id = launch.saga_id
+        self.has_live_waits = True
+        self.delayed_wait = ""
+        self.launch_time = launch.step_time
+        self.create_time_us = int(launch.header(SAGA_TIME) or 0)
+        self.retired_patches: Sequence[str] = ()
+        self.status: str | None = None
+        self.status_json = ""
+        self.labels: dict[str, str] = {}
+        self._is_first = launch.attempt == 1
+        self._session = Session(transport, OpenSagaRequest(saga_id=launch.saga_id), driver=launch.attempt)
+        self._rpcs = transport.sagas
+        self.is_full = slots.locked
+        self._after_step = after_step
+        self._active_s = self._session.now()
+
+    async def history(self) -> Sequence[HistoryStep]:
+        if self._is_first:
+            return ()
+        response = await self._session.send(self._rpcs.GetSagaHistory, GetSagaHistoryRequest(), "reading")
+        # Send no keep-alive right after a slow read. The node is busy then, and more requests would slow it further.
+        self._active_s = self._session.now()
+        self.retired_patches = response.retired_patches
+        return response.steps
+
+    async def is_same(self, _recorded: HistoryStep, asked: StepRequest) -> bool:
+        try:
+            await self._execute(asked, NO_WAIT_S)
+        except StepNameInUseError:
+            return False
+        return True
+
+    async def execute(self, asked: StepRequest, wait_s: float) -> HistoryStep | None:
+        if self.status is not None:
+            asked.message.status = self.status
+            asked.message.status_json = self.status_json
+        if self.labels:
+            asked.message.labels.update(self.labels)
+        response = await self._execute(asked, wait_s)
+        self._active_s = self._session.now()
+        if not response.outcome_number:
+            return None
+        if self._after_step is not None and self._after_step(asked.message, response):
+            raise HandOverError
+
+        return HistoryStep(
+            outcome_time=response.outcome_time,
+            outcome_number=response.outcome_number,
+            response=response.intent.response,
+            rejection=response.rejection if response.HasField("rejection") else None,
+        )
+
+    async def ended_steps(self, outcome_count: int) -> list[str] | None:
+        request = KeepSagaAliveRequest(after_outcome_count=outcome_count)
+        request.wait_timeout.seconds = int(STEP_WAIT_S)
+        self._active_s = self._session.now()
+        response = await self._session.send(self._rpcs.KeepSagaAlive, request, "polling the steps of")
+        return None if response.HasField("saga") else list(response.ended_steps)
+
+    async def add_patch(self, patch: Patch) -> None:
+        await self._session.send(self._rpcs.ExecuteStep, ExecuteStepRequest(patch=patch), f"patch {patch.name!r} of")
+
+    async def listen(self, suspension: Suspension, wait_s: float) -> HistoryStep | None:
+        request = KeepSagaAliveRequest(
+            suspension=suspension, status=self.status, status_json=self.status_json, labels=self.labels
+        )
+        request.wait_timeout.seconds = int(wait_s)
+        self._active_s = self._session.now()
+        response = await self._session.send(self._rpcs.KeepSagaAlive, request, "listing the waits of")
+        self.delayed_wait = response.delayed_wait
+        return response.outcome if response.HasField("outcome") else None
+
+    async def keep_alive(self) -> None:
+        if self._session.now() - self._active_s > KEEP_ALIVE_S:
+            saga = await self._session.keep_alive()
+            self._active_s = self._session.now()
+            if saga.HasField("failure"):
+                raise self._session.not_running(saga.failure)
+
+    async def end(self, ending: EndRunRequest) -> None:
+        # A run that fails or is handed over may be in the middle of its replay. Its status would overwrite a newer one.
+        if (self.status is not None or self.labels) and ending.WhichOneof("ending") not in (None, "error"):
+            ending.MergeFrom(EndRunRequest(status=self.status, status_json=self.status_json, labels=self.labels))
+        await self._session.send(self._rpcs.EndRun, ending, "ending a run of")
+
+    async def _execute(self, asked: StepRequest, wait_s: float) -> ExecuteStepResponse:
+        doing = f"step {asked.message.step!r} of"
+        response, _ = await self._session.send_timed(
+            self._rpcs.ExecuteStep, asked.message, doing, asked.descriptors, poll_s=wait_s
+        )
+        if response.HasField("saga_failure"):
+            raise self._session.not_running(response.saga_failure)
+        return response

@@ -1,0 +1,1 @@
+"""What the SDK and the coordinator need of the Python process: threads, tasks, context variables and imports."""

@@ -1,0 +1,232 @@
+"""Marks say what protobuf cannot about a Python value: which fields are None or empty, and whether validators ran.
+
+The SDK and the coordinator share this module. Each derived message carries its own marks in an undeclared field, so
+they follow the message through bindings, the ledger and the barrier, and JSON never shows them.
+
+An SDK without marks refuses undeclared fields. The coordinator therefore detaches the marks from everything that it
+sends: into the `amends-marks` header of a call, or into an undeclared field of the `Any` that holds a payload.
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections import defaultdict
+from functools import lru_cache
+from itertools import chain, groupby, repeat
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from amends._protocol import headers
+from amends._protocol.payloads.rules import class_rules, field_rule, is_ambiguous, value_field
+from amends.v1.payload_marks_pb2 import MarkedPayload, MarksTable, PayloadMarks
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from google.protobuf.any_pb2 import Any as AnyMessage
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+M = TypeVar("M", bound=Message)
+
+HEADER_LIMIT_BYTES = 2_048
+"""Marks that need a longer header stay in the request."""
+TABLE_LIMIT_BYTES = 16 << 20
+ACCEPTED_LIMIT_BYTES = 256 << 10
+"""A larger request does not go back with the response, which it could push past the payload limit."""
+
+_MARKS = MarkedPayload.MARKS_FIELD_NUMBER
+_ACCEPTED = MarkedPayload.ACCEPTED_REQUEST_FIELD_NUMBER
+_MARKS_TAG = MarkedPayload(marks=[b""]).SerializeToString()[:-1]
+_ACCEPTED_TAG = MarkedPayload(accepted_request=b"").SerializeToString()[:-1]
+_LENGTH_DELIMITED = 2
+
+
+def marks_of(message: Message) -> PayloadMarks | None:
+    """Return a message's own marks, if it has any."""
+    return _read(message, PayloadMarks)
+
+
+def implied_marks(message: Any) -> PayloadMarks:
+    """Return the marks of a literal that has none: an unset field has its default, or else is None or empty."""
+    marks = PayloadMarks()
+    given = {field.name for field, _ in message.ListFields()}
+    for field in sorted(message.DESCRIPTOR.fields, key=lambda field: field.name):
+        rule = field_rule(field)
+        if rule is not None and field.name not in given and not is_ambiguous(field, rule):
+            if rule.nullable:
+                marks.null_fields.append(field.number)
+            elif field.is_repeated:
+                marks.empty_fields.append(field.number)
+    return marks
+
+
+def add_marks(message: Message, marks: PayloadMarks | MarksTable) -> None:
+    """Merge marks into those of a message."""
+    message.MergeFromString(MarkedPayload(marks=[marks.SerializeToString()]).SerializeToString())
+
+
+def set_marks(message: Message, marks: PayloadMarks | None) -> None:
+    """Replace or remove a message's own marks."""
+    carrier = MarkedPayload.FromString(message.SerializePartialToString())
+    carrier.marks[:] = [] if marks is None else [marks.SerializeToString()]
+    message.ParseFromString(carrier.SerializeToString())
+
+
+def has_undeclared_field(message: Message, marks: PayloadMarks | None, ignored: Collection[int] = ()) -> bool:
+    """Return whether the sender's class has a field that the reader's lacks, other than the `ignored` numbers."""
+    if any(field.field_number not in (_MARKS, _ACCEPTED, *ignored) for field in _unknown_fields(message)):
+        return True
+    declared = message.DESCRIPTOR.fields_by_number
+    listed = () if marks is None else chain(marks.null_fields, marks.empty_fields)
+    return any(number not in declared and number not in ignored for number in listed)
+
+
+def sent_fields(message: Message) -> set[int]:
+    """Return the numbers of the fields that the sender gave, whether or not the reader's class declares them."""
+    marks = marks_of(message) or PayloadMarks()
+    undeclared = {field.field_number for field in _unknown_fields(message)} - {_MARKS, _ACCEPTED}
+    declared = (field.number for field, _ in message.ListFields())
+    return {*declared, *undeclared, *marks.null_fields, *marks.empty_fields}
+
+
+def may_have_marks(data: bytes) -> bool:
+    """Test a serialized payload without parsing it."""
+    return _MARKS_TAG in data
+
+
+def has_sdk_fields(data: bytes) -> bool:
+    """Return False if a serialized payload surely has neither marks nor an accepted request."""
+    return _MARKS_TAG in data or _ACCEPTED_TAG in data
+
+
+def python_messages(message: Any, path: tuple[int, ...] = ()) -> Iterator[tuple[tuple[int, ...], Any]]:
+    """Yield each derived message with the field numbers that lead to it, outermost first."""
+    if class_rules(message.DESCRIPTOR) is not None:
+        yield path, message
+    for field in _python_fields(message.DESCRIPTOR):
+        for inner in values_of(message, field):
+            yield from python_messages(inner, (*path, field.number))
+
+
+def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
+    """Return the value of a field that is set, the elements of a list, or a map's values in the order of its keys."""
+    value = getattr(message, field.name)
+    if not field.is_repeated:
+        return [value] if not field.has_presence or message.HasField(field.name) else []
+    if value_field(field) is field:  # a list, not a map
+        return list(value)
+    return [value[key] for key in sorted(value)]
+
+
+def detach(message: Message, *, removes: bool = True) -> MarksTable:
+    """Return all marks of a message, and by default remove them."""
+    by_path: dict[tuple[int, ...], list[PayloadMarks | None]] = defaultdict(list)
+    for path, inner in python_messages(message):
+        marks = marks_of(inner)
+        by_path[path].append(marks)
+        if removes and marks is not None:
+            set_marks(inner, None)
+    table = MarksTable()
+    for path, path_marks in by_path.items():
+        if any(marks is not None for marks in path_marks):
+            for marks, run in groupby(path_marks):
+                table.runs.add(path=path, message_count=len(list(run)), marks=marks)
+    return table
+
+
+def attach(message: Message, table: MarksTable | None) -> None:
+    """Put back the marks that `detach` returned."""
+    if table is None:
+        return
+
+    by_path: dict[tuple[int, ...], list[Iterator[PayloadMarks | None]]] = defaultdict(list)
+    for run in table.runs:
+        marks = run.marks if run.HasField("marks") else None
+        by_path[tuple(run.path)].append(repeat(marks, run.message_count))
+    pending = {path: chain.from_iterable(runs) for path, runs in by_path.items()}
+    if not pending:
+        return
+
+    for path, inner in python_messages(message):
+        marks = next(pending[path], None) if path in pending else None
+        if marks is not None:
+            add_marks(inner, marks)
+
+
+def header_of(table: MarksTable) -> str:
+    """Return the value of the `amends-marks` header."""
+    data = table.SerializeToString()
+    return _cached_header(data) if len(data) <= HEADER_LIMIT_BYTES else _header(data)
+
+
+def _header(table: bytes) -> str:
+    return base64.b64encode(zlib.compress(table)).decode("ascii")
+
+
+_cached_header = lru_cache(maxsize=256)(_header)
+"""Most requests of a step have the same marks, and zlib clears large buffers however little it compresses."""
+
+
+def table_in_header(header: str) -> MarksTable:
+    """Parse an `amends-marks` header, or raise `ValueError`."""
+    try:
+        return MarksTable.FromString(zlib.decompressobj().decompress(base64.b64decode(header), TABLE_LIMIT_BYTES))
+    except (ValueError, zlib.error, DecodeError) as error:
+        raise ValueError(f"the {headers.MARKS} header is malformed") from error
+
+
+def table_in_any(payload: AnyMessage) -> MarksTable | None:
+    """Return the marks that the coordinator detached from a packed payload."""
+    return _read(payload, MarksTable)
+
+
+def with_accepted_request(response: M, request: bytes) -> M:
+    """Return a copy of an action's response that also carries its validated request."""
+    if _ACCEPTED in response.DESCRIPTOR.fields_by_number:
+        return response
+    carrier = MarkedPayload(accepted_request=request)
+    return type(response).FromString(response.SerializePartialToString() + carrier.SerializeToString())
+
+
+def split_accepted_request(response: bytes, kind: Descriptor) -> tuple[bytes, bytes | None]:
+    """Return a serialized response without its validated request, and that request. Raises `DecodeError`."""
+    if _ACCEPTED_TAG not in response or _ACCEPTED in kind.fields_by_number:
+        return response, None
+    carrier = MarkedPayload.FromString(response)
+    if not carrier.HasField("accepted_request"):
+        return response, None
+    request = carrier.accepted_request
+    carrier.ClearField("accepted_request")
+    return carrier.SerializeToString(), request
+
+
+@lru_cache(maxsize=2048)
+def _python_fields(message: Descriptor) -> tuple[FieldDescriptor, ...]:
+    """A compensation's request holds derived messages, but no other protobuf message is searched deeper than that."""
+    fields: list[FieldDescriptor] = []
+    for field in message.fields:
+        kind = value_field(field).message_type
+        if kind is not None and class_rules(kind) is not None:
+            fields.append(field)
+    return tuple(fields)
+
+
+def _unknown_fields(message: Message) -> list[Any]:
+    fields = UnknownFieldSet(message)
+    # This is `fields[index]` for each index. Every read of marks runs it, and `map` needs no Python loop.
+    return list(map(fields.__getitem__, range(len(fields))))
+
+
+def _read(message: Message, kind: type[M]) -> M | None:
+    chunks = [
+        field.data
+        for field in _unknown_fields(message)
+        if field.field_number == _MARKS and field.wire_type == _LENGTH_DELIMITED
+    ]
+    try:
+        return kind.FromString(b"".join(chunks)) if chunks else None
+    except DecodeError:
+        return None

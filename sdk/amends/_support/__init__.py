@@ -1,1 +1,0 @@
-"""Helpers that several packages of the SDK use. Code that the coordinator also needs belongs in `_shared`."""

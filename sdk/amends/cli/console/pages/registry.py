@@ -1,0 +1,67 @@
+"""Read-only pages: definitions, participants, nodes and the audit log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.responses import Response
+
+from amends.cli.console.graph import layout
+from amends.cli.console.visit import Visit
+from amends.cli.operator.queues import slot_holders
+from amends.v1.operator_service_pb2 import (
+    GetQueueStatisticsRequest,
+    GetQueueStatisticsResponse,
+    ListAuditEntriesRequest,
+    ListNodesRequest,
+)
+from amends.v1.registry_service_pb2 import ListParticipantsRequest
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest
+
+
+async def definitions(visit: Visit) -> Response:
+    return await _page(visit, "definitions", visit.api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest())
+
+
+async def definition(visit: Visit) -> Response:
+    registered = await visit.definition(visit.request.path_params["name"], visit.query.get("version", ""))
+    return visit.render("definition", definition=registered, nodes=layout(registered, Saga()))
+
+
+async def participants(visit: Visit) -> Response:
+    request = ListParticipantsRequest(page_token=visit.query.get("page", ""))
+    page = await visit.api.call(visit.api.registry.ListParticipants, request)
+    statistics = await queue_statistics(visit)
+    return visit.render("participants", page=page, queues=statistics.queues, holders=slot_holders(statistics.queues))
+
+
+async def queue_statistics(visit: Visit) -> GetQueueStatisticsResponse:
+    return await visit.api.call(visit.api.operator.GetQueueStatistics, GetQueueStatisticsRequest())
+
+
+async def nodes(visit: Visit) -> Response:
+    return await _page(visit, "nodes", visit.api.operator.ListNodes, ListNodesRequest())
+
+
+async def audit_log(visit: Visit) -> Response:
+    request = ListAuditEntriesRequest(saga_id=visit.query.get("saga", "").strip())
+    request.without_routine_aborts = not (request.saga_id or visit.query.get("all"))
+    return await _page(visit, "audit", visit.api.operator.ListAuditEntries, request)
+
+
+async def participant_facts(visit: Visit) -> tuple[list[str], dict[str, str]]:
+    """Return the self-registering participants that have no live instance, and all `Participant.function_names`."""
+    offline: list[str] = []
+    function_names: dict[str, str] = {}
+    async for page in visit.api.pages(visit.api.registry.ListParticipants, ListParticipantsRequest()):
+        for participant in page.participants:
+            function_names.update(participant.function_names)
+            if not participant.instances and not participant.HasField("connection"):
+                offline.append(participant.name)
+    return offline, function_names
+
+
+async def _page(visit: Visit, template: str, rpc: Any, request: Any) -> Response:
+    request.page_token = visit.query.get("page", "")
+    return visit.render(template, page=await visit.api.call(rpc, request))

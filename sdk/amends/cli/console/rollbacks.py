@@ -1,0 +1,85 @@
+"""The overview's sample of recent rollbacks.
+
+It reads one page of three lists, so its cost does not grow with the ledger. Given-up and unproven sagas have their own
+lists, because a flood of rejections would push them out of the first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import NamedTuple
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from amends._client.filters import NO_STEP
+from amends.cli.operator.connection import Connection
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagasRequest
+
+SAMPLE_SIZE = 300
+
+
+class Group(NamedTuple):
+    """A cause of rollbacks. The fields are named after the filters that select it."""
+
+    given_up: bool
+    definition: str
+    failure_step: str
+    failure_reason: str
+
+
+class Tally(NamedTuple):
+    """The sagas that the list with this `filter` has found. If it `is_partial`, older ones may match too."""
+
+    filter: str
+    found: int
+    is_partial: bool
+
+
+class Rollbacks(NamedTuple):
+    """`groups` has the counts of compensated sagas, given-up causes first. `unproven_counts` has those among them.
+
+    An unproven saga counts only until it is checked. `rerunnable` has the groups in which a rerun may start a saga.
+    """
+
+    given_up: Tally
+    unproven: Tally
+    groups: list[tuple[Group, int]]
+    unproven_counts: Counter[Group]
+    rerunnable: set[Group]
+    is_partial: bool
+
+
+async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
+    """Go by the time of the last update, because a saga may time out long after its start."""
+    requests = (
+        ListSagasRequest(states=[Saga.STATE_COMPENSATED], earliest_update_time=since, page_size=SAMPLE_SIZE),
+        ListSagasRequest(given_up=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
+        ListSagasRequest(unproven=True, unchecked=True, earliest_update_time=since, page_size=SAMPLE_SIZE),
+    )
+    pages = await asyncio.gather(*(api.call(api.sagas.ListSagas, request) for request in requests))
+    compensated, given_up, unproven = pages
+
+    by_id = {saga.saga_id: saga for page in pages for saga in page.sagas if saga.state == Saga.STATE_COMPENSATED}
+    unchecked = (saga for saga in by_id.values() if saga.unproven and not saga.HasField("check"))
+    counts = Counter(map(_group_of, by_id.values()))
+    return Rollbacks(
+        given_up=Tally("given_up", len(given_up.sagas), bool(given_up.next_page_token)),
+        unproven=Tally("unchecked", len(unproven.sagas), bool(unproven.next_page_token)),
+        groups=sorted(counts.most_common(), key=lambda entry: not entry[0].given_up),
+        unproven_counts=Counter(map(_group_of, unchecked)),
+        rerunnable={_group_of(saga) for saga in by_id.values() if may_rerun_by_filter(saga)},
+        is_partial=bool(compensated.next_page_token),
+    )
+
+
+def may_rerun_by_filter(saga: Saga) -> bool:
+    is_done = saga.rerun_state not in (Saga.STATE_UNSPECIFIED, Saga.STATE_COMPENSATED)
+    return not (saga.rerun_impossible or saga.abort_requested or is_done)
+
+
+def _group_of(saga: Saga) -> Group:
+    step = saga.failure.step.partition(".")[0] or NO_STEP
+    given_up = saga.given_up and saga.rerun_state != Saga.STATE_COMMITTED
+    return Group(given_up, saga.definition_name, step, saga.failure.reason)

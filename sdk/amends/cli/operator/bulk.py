@@ -1,0 +1,325 @@
+"""Sends many commands through the public API, for the CLI and the console. `BulkRun` retries or resolves dead letters.
+
+Each dead letter gets an ordinary command, with its own transaction and audit entry. The coordinator refuses a command
+for a closed dead letter, so a run can be cancelled, repeated or overlapped by another. A run lists its dead letters
+before it changes any, so it does not retry a call that parks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import Protocol, TypeAlias, TypeVar
+
+import grpc
+
+from amends import errors
+from amends._client.connection.channel import Backoff
+from amends._text.formats import micros
+from amends.cli.operator.errors import USAGE, CommandError
+from amends.v1.operator_service_pb2 import (
+    DeadLetterGroup,
+    ListAuditEntriesRequest,
+    ListDeadLettersRequest,
+    ResolveDeadLetterRequest,
+    RetryDeadLetterRequest,
+)
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_pb2 import DeadLetter
+
+DEFAULT_RATE_PER_S = 50.0
+CONCURRENCY = 32
+PAGE_SIZE = 1_000
+RESOLVE_TIMEOUT_S = 120.0  # the coordinator may call the participant's lookup first
+CONNECT_LIMIT_S = 3.0
+OUTAGE_LIMIT_S = 30.0
+ORDER_WAIT_S = 10.0
+"""How long a compensation waits for the retried compensation of a later step."""
+ORDER_POLL_S = 0.25
+CATCH_UP_S = 0.05
+"""A run makes up for this much lost time, which covers timer delays but allows no burst after a stall."""
+
+Command: TypeAlias = RetryDeadLetterRequest | ResolveDeadLetterRequest
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+_FATAL = (
+    errors.CoordinatorUnavailableError,
+    errors.NotACoordinatorError,
+    errors.NotYetError,
+    errors.PermissionDeniedError,
+    errors.UnauthenticatedError,
+)
+
+
+class Caller(Protocol):
+    """A connection to the coordinator, such as a `Transport`."""
+
+    spare_count: int
+
+    @property
+    def channel(self) -> grpc.aio.Channel: ...
+
+    async def call_once(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, *, timeout_s: float | None
+    ) -> Response:
+        """Make one attempt, and raise `CoordinatorError` if it fails. A timeout of None means the default."""
+        ...
+
+
+@dataclass(slots=True)
+class BulkProgress:
+    """The counts of a run. `skipped` commands had nothing left to do. `refused` maps ids to errors."""
+
+    total: int = 0
+    applied: int = 0
+    skipped: int = 0
+    refused: dict[str, errors.CoordinatorError] = field(default_factory=dict[str, errors.CoordinatorError])
+
+    @property
+    def done(self) -> int:
+        return self.applied + self.skipped + len(self.refused)
+
+
+class PacedRun(ABC):
+    """Sends commands for a list of sagas at a limited rate. A subclass fills the list and sets `progress.total`.
+
+    Args:
+        caller: The connection.
+        rate_per_s: The maximum number of commands per second.
+
+    Raises:
+        CommandError: The rate is not a positive number.
+    """
+
+    concurrency = CONCURRENCY
+
+    def __init__(self, caller: Caller, *, rate_per_s: float) -> None:
+        if not 0 < rate_per_s < math.inf:
+            raise CommandError(f"Cannot start: the rate must be a positive number, got {rate_per_s}.", exit_code=USAGE)
+        self._caller = caller
+        self._operator = OperatorServiceStub(caller.channel)
+        self._interval_s = 1 / rate_per_s
+        self._next_s = 0.0
+        self._pacing = asyncio.Lock()
+        self._saga_ids: list[str] = []
+        self.progress = BulkProgress()
+
+    async def apply(self, on_progress: Callable[[BulkProgress], None] = lambda _: None) -> BulkProgress:
+        """Send the command for each selected saga, in order. Cancel the task to stop.
+
+        Raises:
+            CoordinatorError: The coordinator stays unavailable, or rejects the credentials or the command's arguments.
+        """
+        self._next_s = asyncio.get_running_loop().time()
+        sagas = iter(self._saga_ids)
+        try:
+            async with asyncio.TaskGroup() as workers:
+                for _ in range(self.concurrency):
+                    workers.create_task(self._work(sagas, on_progress), name="bulk command")
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+        return self.progress
+
+    async def _work(self, sagas: Iterator[str], on_progress: Callable[[BulkProgress], None]) -> None:
+        for saga_id in sagas:
+            await self._apply_to(saga_id)
+            on_progress(self.progress)
+
+    @abstractmethod
+    async def _apply_to(self, saga_id: str) -> None:
+        """Send one saga's commands, and count their results in `progress`."""
+
+    async def _pace(self) -> None:
+        loop = asyncio.get_running_loop()
+        async with self._pacing:
+            await asyncio.sleep(self._next_s - loop.time())
+            self._next_s = max(self._next_s, loop.time() - CATCH_UP_S) + self._interval_s
+
+    async def _call_for_saga(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request
+    ) -> Response | errors.CoordinatorError:
+        """Return an error that concerns only the request's saga, and raise any other."""
+        try:
+            return await self._call(rpc, request)
+        except errors.CoordinatorError as error:
+            if _is_fatal(error):
+                raise
+            return error
+
+    async def _call(
+        self,
+        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
+        timeout_s: float | None = None,
+        *,
+        outages: list[Exception] | None = None,
+    ) -> Response:
+        """Retry through an outage. A coordinator that has never responded gets less time: the address may be wrong.
+
+        Each other node gets an attempt whatever the limit, because one attempt at a frozen node can outlast it.
+        `outages` collects the errors of the attempts that were repeated.
+        """
+        loop = asyncio.get_running_loop()
+        backoff = Backoff()
+        end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
+        spare_count = self._caller.spare_count
+        while True:
+            try:
+                return await self._caller.call_once(rpc, request, timeout_s=timeout_s)
+            except errors.CoordinatorUnavailableError as error:
+                if loop.time() >= end_s and spare_count <= 0:
+                    raise
+                if outages is not None:
+                    outages.append(error)
+                spare_count -= 1
+                await asyncio.sleep(backoff.next_s(error.retry_delay))
+
+
+class BulkRun(PacedRun):
+    """One command for many dead letters: call `select`, then `apply`. A dry run calls only `select`.
+
+    `command` is the request to send for each dead letter, without its `dead_letter_id`. `terminated_count` is the
+    number of matching dead letters that `select` left out because their sagas were terminated.
+    """
+
+    def __init__(self, caller: Caller, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
+        super().__init__(caller, rate_per_s=rate_per_s)
+        self._command = command
+        self._by_saga: dict[str, list[str]] = {}
+        self.terminated_count = 0
+
+    async def select(self, filters: ListDeadLettersRequest, *, until_us: int = 0) -> Sequence[DeadLetterGroup]:
+        """List the open dead letters that match, set `progress.total` and return their groups.
+
+        The run leaves out dead letters that were opened after the groups were counted, or after `until_us`.
+        """
+        request = deepcopy(filters)
+        request.closed_too = False
+        request.detailed_groups = True
+        request.page_size = PAGE_SIZE
+        request.page_token = ""
+
+        left_out = reason_left_out(filters, is_retry=isinstance(self._command, RetryDeadLetterRequest))
+        groups: list[DeadLetterGroup] = []
+        while True:
+            page = await self._call(self._operator.ListDeadLetters, request)
+            # Only the first page has groups, and they count the dead letters of all pages.
+            groups += page.groups
+
+            until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
+            letters = [letter for letter in page.dead_letters if not until_us or micros(letter.open_time) <= until_us]
+            for letter in letters:
+                if letter.reason == left_out:
+                    self.terminated_count += 1
+                else:
+                    self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
+                    self.progress.total += 1
+
+            if not page.next_page_token:
+                self._saga_ids = list(self._by_saga)
+                return [group for group in groups if group.reason != left_out]
+            request.page_token = page.next_page_token
+
+    async def _apply_to(self, saga_id: str) -> None:
+        """The coordinator accepts a compensation's retry only after those of later steps have finished."""
+        letter_ids = self._by_saga[saga_id]
+        loop = asyncio.get_running_loop()
+        wait_until_s = -math.inf
+        while True:
+            blocked: dict[str, errors.CoordinatorError] = {}
+            for letter_id in letter_ids:
+                error = await self._send(letter_id)
+                if error is None:
+                    self.progress.applied += 1
+                elif error.reason == "DEAD_LETTER_CLOSED":
+                    self.progress.skipped += 1
+                elif error.reason == "RETRY_OUT_OF_ORDER":
+                    blocked[letter_id] = error
+                    continue
+                else:
+                    self.progress.refused[letter_id] = error
+                    continue
+                # A closed dead letter may unblock the others, so the wait begins again.
+                wait_until_s = loop.time() + ORDER_WAIT_S
+
+            if not blocked or loop.time() >= wait_until_s:
+                self.progress.refused.update(blocked)
+                return
+            letter_ids = list(blocked)
+            await asyncio.sleep(ORDER_POLL_S)
+
+    async def _send(self, letter_id: str) -> errors.CoordinatorError | None:
+        """Send one command. Return an error that concerns only this dead letter, and raise any other."""
+        request = deepcopy(self._command)
+        request.dead_letter_id = letter_id
+        # Each response would otherwise list all of the saga's dead letters.
+        request.omit_saga = True
+
+        outages: list[Exception] = []
+        await self._pace()
+        try:
+            if isinstance(request, RetryDeadLetterRequest):
+                await self._call(self._operator.RetryDeadLetter, request, outages=outages)
+            else:
+                await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S, outages=outages)
+        except errors.CoordinatorError as error:
+            if _is_fatal(error):
+                raise
+            # A busy coordinator applies a command after its deadline, and the repeat finds the dead letter closed.
+            if outages and error.reason == "DEAD_LETTER_CLOSED" and await self._is_audited(request):
+                return None
+            return error
+        return None
+
+    async def _is_audited(self, command: Command) -> bool:
+        saga_id, _, _ = command.dead_letter_id.partition("/")
+        log = await self._call(self._operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga_id))
+        applied = {(entry.dead_letter_id, entry.reason) for entry in log.audit_entries}
+        return (command.dead_letter_id, command.reason) in applied
+
+
+def reason_left_out(filters: ListDeadLettersRequest, *, is_retry: bool) -> int | None:
+    """Return `REASON_TERMINATED` for a retry whose filters name neither that reason nor a saga."""
+    is_named = filters.saga_id or DeadLetter.REASON_TERMINATED in filters.reasons
+    return DeadLetter.REASON_TERMINATED if is_retry and not is_named else None
+
+
+def _is_fatal(error: errors.CoordinatorError) -> bool:
+    """Whether every other command of a run would fail in the same way."""
+    return isinstance(error, _FATAL) or error.reason == "INVALID_REQUEST"
+
+
+class Job:
+    """A run in the console's background, which outlives the browser tab.
+
+    It covers what its dry run showed, and nothing newer. It continues after the user signs out, and
+    ends early if the user stops it, the token expires or the console stops.
+    """
+
+    def __init__(self, run: PacedRun, *, verb: str, reason: str) -> None:
+        self.run = run
+        self.progress = run.progress
+        self.verb = verb
+        self.reason = reason
+        self.state = "RUNNING"
+        self.error = ""
+        self._task = asyncio.create_task(run.apply(), name=f"bulk {verb}")
+        self._task.add_done_callback(self._record_end)
+
+    async def stop(self) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def _record_end(self, _: object) -> None:
+        if self._task.cancelled():
+            self.state = "STOPPED"
+        elif (error := self._task.exception()) is not None:
+            self.state = "FAILED"
+            self.error = str(error)
+        else:
+            self.state = "FINISHED"

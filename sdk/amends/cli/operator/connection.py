@@ -1,0 +1,49 @@
+"""An operator's connection to the coordinator."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
+
+from amends._client.connection.credentials import Credentials
+from amends._client.rpc.transport import Timeouts, Transport, matching_sagas
+from amends.errors import CoordinatorUnavailableError
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_service_pb2 import ListSagasRequest
+
+CALL_TIMEOUT_S = 10.0
+MAX_PAGE_SIZE = 1_000
+RETRIED_REASONS = frozenset({"OVERLOADED", "JWKS_UNAVAILABLE"})
+"""The coordinator is up and changed nothing, so a command retries for `CALL_TIMEOUT_S`."""
+
+
+class Connection(Transport):
+    """A transport to all public services. Calls fail fast, but waits and established watches survive outages."""
+
+    def __init__(self, address: str, credentials: Credentials | None = None) -> None:
+        credentials = credentials or Credentials.from_env()
+        super().__init__(address, Timeouts(call_s=CALL_TIMEOUT_S, unavailable_s=0), credentials=credentials)
+        self.operator = OperatorServiceStub(self.channel)
+        self.registry = RegistryServiceStub(self.channel)
+        self.notices.warn = partial(print, file=sys.stderr, flush=True)
+
+    async def newest_sagas(self, filters: ListSagasRequest, limit: int) -> AsyncGenerator[Saga]:
+        """Yield up to `limit` matching sagas, newest first or in the order of a lock's queue."""
+        request = ListSagasRequest(page_size=min(limit, MAX_PAGE_SIZE))
+        request.MergeFrom(filters)
+        async with aclosing(matching_sagas(self, request)) as sagas:
+            async for saga in sagas:
+                yield saga
+                limit -= 1
+                if limit <= 0:
+                    return
+
+    def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
+        return CALL_TIMEOUT_S if error.reason in RETRIED_REASONS else super()._retry_limit_s(error)
+
+    def _error_prefix(self, doing: str) -> str:
+        return ""  # the user has just typed the command

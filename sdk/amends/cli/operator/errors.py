@@ -1,0 +1,20 @@
+"""The error that the CLI prints and the console shows."""
+
+from __future__ import annotations
+
+from amends._text.formats import escape
+
+USAGE = 2
+"""The exit code for unusable arguments."""
+
+
+class CommandError(Exception):
+    """A command failed. The lines give the cause and the next step. Control characters in them are escaped."""
+
+    def __init__(self, *lines: str, exit_code: int = 1) -> None:
+        super().__init__(_escape_lines("\n".join(lines)))
+        self.exit_code = exit_code
+
+
+def _escape_lines(text: str) -> str:
+    return "\n".join(map(escape, text.split("\n")))

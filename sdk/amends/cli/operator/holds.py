@@ -1,0 +1,40 @@
+"""Finds the holds that match nothing, for the CLI and the console. A hold on a misspelt name pauses no call."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from amends.cli.operator.connection import Connection
+from amends.v1.operator_service_pb2 import Hold
+from amends.v1.registry_service_pb2 import ListParticipantsRequest
+from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest, ListSagasRequest
+
+
+async def participant_names(api: Connection) -> set[str]:
+    pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest())
+    return {participant.name async for page in pages for participant in page.participants}
+
+
+async def definition_names(api: Connection) -> set[str]:
+    pages = api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest())
+    return {definition.name async for page in pages for definition in page.definitions}
+
+
+async def unmatched_holds(api: Connection, holds: Sequence[Hold]) -> list[Hold]:
+    """Return the holds whose target is neither registered nor the definition of any saga."""
+    unmatched = [hold for hold in holds if hold.scope == Hold.SCOPE_PARTICIPANT]
+    if unmatched:
+        names = await participant_names(api)
+        unmatched = [hold for hold in unmatched if hold.target not in names]
+
+    # The list of definitions may be long, and lacks those of client-driven sagas and children, so it comes last.
+    unused = [hold for hold in holds if hold.scope == Hold.SCOPE_DEFINITION and not await _has_sagas(api, hold.target)]
+    if unused:
+        names = await definition_names(api)
+        unmatched += (hold for hold in unused if hold.target not in names)
+    return unmatched
+
+
+async def _has_sagas(api: Connection, definition: str) -> bool:
+    page = await api.call(api.sagas.ListSagas, ListSagasRequest(definition_name=definition, page_size=1))
+    return bool(page.sagas)

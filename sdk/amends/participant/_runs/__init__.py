@@ -1,1 +1,0 @@
-"""Holds one exception whose import path must not change. Saga functions run in `_saga_functions`."""

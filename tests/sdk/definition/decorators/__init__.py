@@ -1,0 +1,1 @@
+"""The decorators that declare steps in Python."""

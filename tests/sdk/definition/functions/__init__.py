@@ -1,1 +1,0 @@
-"""Steps written in Python, and dataclass payloads."""

@@ -1,0 +1,1 @@
+"""Dataclasses and Pydantic models as payloads."""

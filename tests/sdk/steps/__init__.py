@@ -1,0 +1,1 @@
+"""How a participant answers the call of a step."""
