@@ -119,27 +119,20 @@ nav:
       - guides/mysql.md
       - guides/agents.md
       - guides/langgraph.md
-  - Deploy:
-      - guides/deployment.md
-      - guides/changing-code.md
-      - guides/containers.md
-      - guides/high-availability.md
-      - guides/backup-and-restore.md
-      - guides/upgrades.md
-      - guides/security.md
-      - guides/encryption.md
-      - guides/teams.md
   - Operate:
-      - guides/troubleshooting.md
+      - guides/deployment.md
+      - guides/security.md
       - guides/inspecting.md
       - guides/dead-letters.md
-      - guides/holds.md
-      - guides/tracing.md
+      - guides/troubleshooting.md
       - guides/alerts.md
+      - guides/tracing.md
+      - guides/backup-and-restore.md
+      - guides/upgrades.md
+      - guides/changing-code.md
       - guides/grpcurl.md
   - Concepts:
       - concepts/semantics.md
-      - concepts/failure-model.md
       - concepts/alternatives.md
       - concepts/glossary.md
   - Reference:
@@ -162,18 +155,15 @@ nav:
       - reference/replay.md
       - reference/warnings.md
       - reference/calls.md
-      - reference/saga-states.md
       - reference/payloads.md
       - reference/settings.md
       - reference/limits.md
       - reference/code-changes.md
       - reference/ledger.md
-      - reference/retention.md
       - reference/clusters.md
       - reference/access.md
       - reference/repairs.md
       - reference/telemetry.md
-      - reference/log-events.md
       - reference/headers.md
       - reference/participant-protocol.md
       - reference/barrier-protocol.md

@@ -1,5 +1,5 @@
 # Two nodes, the console, PostgreSQL, the example shop and a telemetry stack, for evaluation on one machine.
-# It has no TLS, authentication or standby, so ports are published on loopback only. See docs/guides/containers.md.
+# It has no TLS, authentication or standby, so ports are published on loopback only. See docs/guides/deployment.md.
 name: amends
 
 x-coordinator: &coordinator

@@ -15,7 +15,7 @@ from tests.support.release import PREVIOUS_RELEASE, RELEASE_0_11_0, RELEASE_FIXT
 pytestmark = pytest.mark.unit
 
 
-@pytest.mark.parametrize("path", ["deploy/Dockerfile", "deploy/helm/amends/Chart.yaml", "docs/guides/containers.md"])
+@pytest.mark.parametrize("path", ["deploy/Dockerfile", "deploy/helm/amends/Chart.yaml", "docs/guides/deployment.md"])
 def test_chart_and_image_have_the_version(path):
     found = re.findall(
         r'(?:-t amends:|^version: |^appVersion: ")([\w.]+)', (CHECKOUT / path).read_text("utf-8"), re.MULTILINE

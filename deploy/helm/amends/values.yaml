@@ -1,4 +1,4 @@
-# The chart only names Secrets, so no credential enters Helm's release history. See docs/guides/containers.md.
+# The chart only names Secrets, so no credential enters Helm's release history. See docs/guides/deployment.md.
 #
 # A Job runs `amends migrate` before each install and upgrade. The Deployment then replaces one node at a time, and a
 # PodDisruptionBudget allows one eviction at a time. Pods have a read-only root file system and no Kubernetes API token.

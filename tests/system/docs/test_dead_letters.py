@@ -1,4 +1,4 @@
-"""Runs the guides to repairing sagas and to holds."""
+"""Runs the guide to repairing sagas."""
 
 import re
 
@@ -18,4 +18,3 @@ def test_guide(terminal, monkeypatch):
     jobs["amends dev &"].wait_for("order-2  COMPENSATED")
     assert re.findall(r"refunded \d+", jobs["python shop.py &"].output) == ["refunded 500"]
     assert "alerts.Pager/Page" in terminal.run("amends check pager.py")
-    terminal.follow(DOCS / "guides" / "holds.md")  # It pauses the shop that is still running.

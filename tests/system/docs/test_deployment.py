@@ -1,4 +1,4 @@
-"""Starts coordinators with the commands of the guides to deployment, clusters, security and encryption."""
+"""Starts coordinators with the commands of the guides to deployment and security."""
 
 import re
 
@@ -12,8 +12,8 @@ GUIDES = DOCS / "guides"
 CHECK_PUBLIC_HOST = f"""python -c 'from {Settings.__module__} import Settings; Settings(host="0.0.0.0")'"""
 
 
-def block_that_serves(name):
-    (block,) = (block for block in blocks(GUIDES / name, "sh") if "amends serve" in block)
+def block_that_serves(name, containing):
+    (block,) = (block for block in blocks(GUIDES / name, "sh") if "amends serve" in block and containing in block)
     return block
 
 
@@ -33,19 +33,17 @@ def test_role_that_is_no_superuser_migrates_and_serves(terminal, postgres):
         connection.execute("CREATE ROLE amends LOGIN")
     terminal.callback(terminal.run, "dropdb --host=127.0.0.1 --if-exists amends && dropuser --host=127.0.0.1 amends")
     terminal.environment |= {"PGUSER": "postgres", "PGPORT": str(postgres.port)}
-    block = (
-        block_that_serves("deployment.md").replace("db.example.org", "127.0.0.1").replace("5432", str(postgres.port))
-    )
-    node = serve(terminal, block)
+    block = block_that_serves("deployment.md", "createdb")
+    node = serve(terminal, block.replace("db.example.org", "127.0.0.1").replace("5432", str(postgres.port)))
     assert "active" in terminal.run("amends node list").lower()
     node.stop()
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", ["high-availability.md", "security.md"])
+@pytest.mark.parametrize("name", ["deployment.md", "security.md"])
 def test_node_may_listen_beyond_loopback(terminal, postgres_database, name):
     site = Site(terminal.folder)
-    node = serve(terminal, re.sub(r"postgresql://\S+", postgres_database, block_that_serves(name)))
+    node = serve(terminal, re.sub(r"postgresql://\S+", postgres_database, block_that_serves(name, "--host 0")))
     terminal.environment["AMENDS_TOKEN"] = site.tokens["operator"]
     assert "operator" in terminal.run("amends --ca-file ca.pem whoami")
     node.stop()
@@ -53,6 +51,6 @@ def test_node_may_listen_beyond_loopback(terminal, postgres_database, name):
 
 @pytest.mark.exhaustive
 def test_encrypted_ledger_needs_its_key(terminal):
-    serve(terminal, block_that_serves("encryption.md")).stop()
+    serve(terminal, block_that_serves("security.md", "ledger.keys")).stop()
     key_id = (terminal.folder / "ledger.keys").read_text("utf-8").split()[0]
     assert key_id in terminal.run("amends serve", status=1)

@@ -63,7 +63,7 @@ def test_links_lead_to_existing_sections(page):
     ("page", "subject"),
     [
         (CHECKOUT / "SECURITY.md", "CSRF"),
-        (DOCS / "concepts" / "failure-model.md", "database's clock"),
+        (DOCS / "concepts" / "semantics.md", "database's clock"),
         (DOCS / "guides" / "load.md", "wait_timeout"),
     ],
 )

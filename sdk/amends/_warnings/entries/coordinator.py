@@ -1,7 +1,7 @@
 """Clients and the coordinator.
 
-The coordinator puts the text of its warnings in one field of a [log event](log-events.md). An embedded coordinator logs
-them all to `amends.coordinator`.
+The coordinator puts the text of its warnings in one field of a [log event](telemetry.md#logs). An embedded coordinator
+logs them all to `amends.coordinator`.
 """
 
 from amends._warnings.kinds import Level, WarningKind

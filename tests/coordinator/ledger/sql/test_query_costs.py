@@ -246,7 +246,7 @@ def test_search_for_expired_sagas(dialect):
 
 
 def test_documented_retention_query_reads_only_unpurged_sagas(dialect):
-    page = (CHECKOUT / "docs" / "reference" / "retention.md").read_text("utf-8")
+    page = (CHECKOUT / "docs" / "reference" / "ledger.md").read_text("utf-8")
     statement = page.partition("```sql\n")[2].partition("```")[0]
     others = [kind for kind in KINDS if kind != "unpurged"]
     assert_constant_cost(dialect, lambda connection: connection.exec_driver_sql(statement).all(), growing=others)

@@ -5,6 +5,10 @@ applications also use `search_path` to stay apart, even when they run the same c
 apart: the role, and the path that the connection itself sets. Equal logins always get the same path from the server,
 so they cannot have been kept apart by it. Each node records its login in the ledger.
 
+The lookup takes the first ledger on the path, or else the one in `amends_ledger` if the path is PostgreSQL's default,
+or else the one that this login has used. That last one comes first if the others belong to another login or
+application.
+
 Behind a pooler, a `SET` may have changed the session's path or role. Another client may have left it behind, or the
 pooler may run it on purpose, as PgBouncer's `connect_query` does. PostgreSQL cannot tell which. The lookup then runs
 with and without the `SET`, and refuses if the wrong guess would create a second ledger or join another one.
