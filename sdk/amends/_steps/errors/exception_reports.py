@@ -25,6 +25,7 @@ from amends._steps.errors.exception_summaries import (
     details_text,
     dev_summary,
     origin_text,
+    places_in,
 )
 from amends._steps.errors.rejection_messages import without_secrets
 from amends._steps.tracing import server_span
@@ -136,8 +137,8 @@ def log_exception(write: Callable[..., None], text: str, error: BaseException, p
 def _origin(error: BaseException) -> tuple[object, ...]:
     """Return an exception's type and the places in it and its causes, without messages, which often hold ids."""
     chain = exception_chain(error)
-    stack = (place for link in chain for place in traceback.extract_tb(link.__traceback__))
-    places = [(place.filename, place.lineno) for place in stack if SDK_FOLDER not in place.filename]
+    stack = (place for link in chain for place in places_in(link))
+    places = [place for place in stack if SDK_FOLDER not in place.filename]
 
     # A process pool sends its worker's traceback as the message of a cause.
     lines = (line for cause in chain[1:] for line in exception_message(cause).splitlines())

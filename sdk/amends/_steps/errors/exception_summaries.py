@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
@@ -31,6 +31,20 @@ SDK_FOLDER = f"{Path(__file__).parents[2]}{os.sep}"
 
 _MAX_CAUSES = 10  # A chain can have a cycle.
 _STANDARD_LIBRARY = f"{Path(traceback.__file__).parent}{os.sep}"
+
+
+class Place(NamedTuple):
+    """A line of a traceback."""
+
+    filename: str
+    lineno: int
+    name: str
+
+
+def places_in(error: BaseException) -> list[Place]:
+    """Return the traceback, outermost first. `traceback.extract_tb` would also read each source file from the disk."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return [Place(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in frames]
 
 
 def origin_text(error: BaseException) -> str:
@@ -96,14 +110,14 @@ def _cause_text(error: BaseException) -> str:
     return text
 
 
-def _frames(error: BaseException) -> list[traceback.FrameSummary]:
+def _frames(error: BaseException) -> list[Place]:
     """Return the application's innermost frames, innermost first."""
     bug = _bug_in(error)
-    stack = traceback.extract_tb(error.__traceback__)
+    stack = places_in(error)
     if bug is not error:
-        stack += traceback.extract_tb(bug.__traceback__)
+        stack += places_in(bug)
 
-    by_package: dict[str, list[traceback.FrameSummary]] = {}
+    by_package: dict[str, list[Place]] = {}
     for frame in stack:
         installed = INSTALLED_PACKAGE.match(frame.filename)
         is_standard = not installed and frame.filename.startswith(_STANDARD_LIBRARY)
@@ -112,11 +126,11 @@ def _frames(error: BaseException) -> list[traceback.FrameSummary]:
             by_package.setdefault(installed[0] if installed else "", []).append(frame)
 
     # If the application is installed like its libraries, it is the package that the SDK has called.
-    frames = by_package.get("") or next(iter(by_package.values()), list[traceback.FrameSummary]())
+    frames = by_package.get("") or next(iter(by_package.values()), list[Place]())
     return frames[::-1][:FRAME_COUNT]
 
 
-def _place(frame: traceback.FrameSummary) -> str:
+def _place(frame: Place) -> str:
     return f"{_module_name(frame.filename)}.{frame.name} (line {frame.lineno})"
 
 
