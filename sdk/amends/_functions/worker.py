@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, TypeAlias
@@ -117,7 +117,7 @@ class Worker:
         slots = self._slots[function]
         try:
             await self._transport.wait_for_room(BACKLOG_WAIT_S)
-            async with asyncio.timeout(MAX_WAIT_S if slots.locked() else None):
+            async with asyncio.timeout(MAX_WAIT_S) if slots.locked() else nullcontext():
                 await slots.acquire()
         except TimeoutError:
             raise LimitReachedError(function.launch.method.full_name, 0.0, None) from None

@@ -112,6 +112,8 @@ LATE_S = 0.1
 _ENDED_LATE: set[str] = set()
 """The methods that have run past a deadline before. Their calls set a timer for the deadline, which fires late only if
 the event loop is blocked. A timer for every call of every method would cost too much."""
+_ENDED_BARRIER: Any = object()
+"""Replaces a barrier that has ended. That refers to its step, and the cycle would keep its session in memory."""
 _MISTAKEN_FOR_REJECTIONS = ("ABORTED", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED")
 """Existing services refuse requests with these codes, but the coordinator retries them."""
 
@@ -264,11 +266,12 @@ class StepCalls:
     async def _run_within_limits(self, call: Call, step: StepContext | None) -> Verdict:
         permit = await self.limiter.acquire(call.method, step)
         # A handler may run another saga and wait for it. This lets other handlers run meanwhile, such as that saga's.
-        around_saga_wait.set(partial(self.limiter.saga_wait, permit))
+        token = around_saga_wait.set(partial(self.limiter.saga_wait, permit))
         try:
             return await call.executor.run(self._run_timed(call, step))
         finally:
             self.limiter.release(permit)
+            around_saga_wait.reset(token)  # The permit leads back to this task, which would be a reference cycle.
 
     async def _run_timed(self, call: Call, step: StepContext | None) -> Verdict:
         """Run the handler in its span, and deal with a timeout that is too short for it."""
@@ -425,13 +428,15 @@ async def _run(call: Call, step: StepContext | None) -> Verdict:
     if step is not None and isinstance(error, TryLater):
         error = _doubt_after_lost_reply(step, error) or error
 
-    if step is not None and step.state.barrier is not None:
-        verdict = await _conclude(step.state.barrier, call, step, returned, error)
-        if verdict is not None:
-            return verdict
-
-    if error is not None:
-        raise error
+    try:
+        if step is not None and step.state.barrier is not None:
+            verdict = await _conclude(step.state.barrier, call, step, returned, error)
+            if verdict is not None:
+                return verdict
+        if error is not None:
+            raise error
+    finally:
+        del error  # Its traceback holds this frame, which would be a reference cycle.
     return _encode_response(call, step, returned)
 
 
@@ -517,6 +522,9 @@ async def _conclude(
         if step.state.after_barrier is not None:
             step.state.after_barrier()
         CURRENT_STEP.reset(token)
+        step.state.barrier = _ENDED_BARRIER
+        step.state.after_flush = None
+        del error  # as in `_run`
     return verdict
 
 

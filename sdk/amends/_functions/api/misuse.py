@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import weakref
-from collections.abc import Callable, Collection, Coroutine, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from functools import wraps
 from typing import Any, NoReturn, TypeVar, cast
 
@@ -56,16 +55,19 @@ def check_arguments(method: Callable[..., object], arguments: Sequence[object], 
         raise DefinitionError(f"{subject}: {error}") from None
 
 
-@contextmanager
-def failing(run: Run) -> Generator[None]:
+class failing:  # noqa: N801 - it reads as a function, like `contextlib.suppress`
     """Fail the run on an error. A function that could catch its own mistake might roll back because of it."""
-    try:
-        yield
-    except StepFailed:
-        raise
-    except Exception as error:  # noqa: BLE001 - the run reports it
-        run.end(refused(error))
-        raise asyncio.CancelledError from None
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    def __enter__(self) -> None:
+        """Every step enters this, and a class is faster than `contextmanager`."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, Exception) and not isinstance(error, StepFailed):
+            self._run.end(refused(error))
+            raise asyncio.CancelledError from None
 
 
 def step_method(method: AsyncMethod) -> AsyncMethod:

@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Coroutine, Generator
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from types import CellType, GeneratorType, MethodType
 from typing import Any, TypeVar
@@ -231,14 +232,12 @@ class Branches:
         branch = Branch(current_branch(), self._turn)
         task = Task(self._watch(work, branch) if is_native else work, self, branch, next(self._numbers), **options)
         self._tasks[task] = asyncio.current_task()
-        when_done = super(Task, task).add_done_callback  # These callbacks do not count as waiters.
-        when_done(self._remove)
+        super(Task, task).add_done_callback(partial(self._remove, work))  # This callback does not count as a waiter.
         for scope in current_scopes.get():
             scope.tasks.append(task)
 
         if is_native:
             branch.is_step = self.unawaited.pop(weakref.ref(work), None) is not None
-            when_done(lambda _: work.close())  # The task may be cancelled before it awaits `work`.
         self.changed.set()
         return task
 
@@ -313,7 +312,9 @@ class Branches:
             for timer, task in self.timers.items()
         )
 
-    def _remove(self, task: Any) -> None:
+    def _remove(self, work: object, task: Any) -> None:
+        if inspect.iscoroutine(work):
+            work.close()  # The task may have been cancelled before it awaited `work`.
         del self._tasks[task]
         self.changed.set()
 
@@ -376,6 +377,8 @@ class Branches:
                 emit(TASK_OUTLIVES_RUN("", task=task.get_name()))
         finally:
             self._factory.release()
+            for branch in self.failed:
+                branch.record_read()  # An exception's traceback leads back to its branch.
 
 
 def _holds_timer(held: object, depth: int = 2) -> bool:

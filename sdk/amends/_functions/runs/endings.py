@@ -5,6 +5,7 @@ An exception's message may hold secrets, so by default it is not sent to the coo
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
@@ -64,6 +65,21 @@ Ending: TypeAlias = "EndRunRequest | Rejecting | RollingBack | BaseException | N
 | An `Exception` | The run has failed, or is handed over |
 | `CancelledError` | The run is closed |
 """
+
+
+class EndingHolder:
+    """How a run ends, once that is known. If its helpers reported to `Run`, each run would be a reference cycle."""
+
+    def __init__(self, changed: asyncio.Event) -> None:
+        self.value: Ending = None
+        self._changed = changed
+
+    def set(self, ending: Ending) -> None:
+        """An exception is final. After `roll_back`, another task can neither return nor reject in its place."""
+        is_decided = isinstance(self.value, RollingBack) and not isinstance(ending, BaseException)
+        if not (is_decided or isinstance(self.value, BaseException)):
+            self.value = ending
+            self._changed.set()
 
 
 class RunFailedError(AmendsError):

@@ -35,6 +35,7 @@ from amends._functions.runs.calls import Calls
 from amends._functions.runs.coordinator import STEP_WAIT_S, Coordinator
 from amends._functions.runs.endings import (
     Ending,
+    EndingHolder,
     Rejecting,
     RollingBack,
     RunFailedError,
@@ -98,6 +99,7 @@ class Run:
         self._taken_counts = Counter[str]()  # by the signal's name
         self._late_wait: AskedWait | None = None
         self._uncompared: deque[tuple[AskedCall, HistoryStep]] = deque()
+        self._ending = EndingHolder(self.branches.changed)
         self._calls = Calls(
             coordinator,
             requests,
@@ -105,16 +107,15 @@ class Run:
             self.blocks,
             self.mistakes,
             changed=self.branches.changed,
-            on_error=self.end,
+            on_error=self._ending.set,
         )
-        self._waits = Waits(coordinator, self._receive, self.end)
+        self._waits = Waits(coordinator, self.history, self.branches.changed, self._ending.set)
 
         self._patches: dict[str, bool] = {}
         self._unsent_patches: list[Patch] = []
         self._asked_at_given_up = 0  # how many steps the function had asked for at `GIVEN_UP_PATCH`
         self.retired_too_early = ""  # a patch whose old branch this saga may still need
 
-        self._ending: Ending = None
         self._late_step_count = 0
         self._idle_s = 0.0
         self.idle_timeout_s: float = RUN_IDLE_TIMEOUT_S
@@ -122,7 +123,7 @@ class Run:
     @property
     def is_over(self) -> bool:
         """Whether the run has failed or is closed. Until then, the tasks of a function that has ended may go on."""
-        return isinstance(self._ending, BaseException)
+        return isinstance(self._ending.value, BaseException)
 
     @property
     def is_live(self) -> bool:
@@ -189,14 +190,8 @@ class Run:
         return not self._asked_at_given_up
 
     def end(self, ending: Ending) -> None:
-        """Note how the run ends, unless it is over. `drive` raises an ending that is an exception.
-
-        After `roll_back`, another task can neither return nor reject in its place.
-        """
-        is_decided = isinstance(self._ending, RollingBack) and not isinstance(ending, BaseException)
-        if not (is_decided or self.is_over):
-            self._ending = ending
-            self.branches.changed.set()
+        """Note how the run ends, unless it is over. `drive` raises an ending that is an exception."""
+        self._ending.set(ending)
 
     async def check_running(self) -> None:
         """Cancel the current task if the run is over. A suspension runs `finally` blocks, which must add no steps."""
@@ -215,8 +210,8 @@ class Run:
                 await self.branches.settle()
                 if self.branches.has_timed_out or self.branches.timers:
                     self._check_timers()
-                if isinstance(self._ending, BaseException):
-                    raise self._ending
+                if isinstance(self._ending.value, BaseException):
+                    raise self._ending.value
                 self.blocks.require_ended_tasks()
                 if (ending := self._refusal() or await self._advance()) is not None:
                     ending.unseen_waits.extend(outcome.name for outcome in self.branches.unseen_signals.values())
@@ -224,13 +219,14 @@ class Run:
         finally:
             # Keep a reference to the old ending, because a rejection's traceback holds the function's local variables.
             # An event among them would otherwise be freed, and `Mistakes` would warn that it was dropped.
-            self._ending = asyncio.CancelledError(self._ending)
+            self._ending.value = asyncio.CancelledError(self._ending.value)
             self.branches.cancel()
             self._waits.reset()
             self._calls.cancel()
 
     async def close(self) -> None:
         """Wait until the tasks of the run have ended."""
+        self._ending.value = asyncio.CancelledError()  # The old one's traceback leads back to this run.
         await self.branches.close()
         if self._calls.running:
             await asyncio.wait(self._calls.running.values())
@@ -301,10 +297,6 @@ class Run:
             return True
         return self.history.follows_unasked_step(outcome) and self.branches.are_busy
 
-    def _receive(self, outcome: HistoryStep) -> None:
-        self.history.add(outcome)
-        self.branches.changed.set()
-
     def _deliver(self, outcome: HistoryStep) -> None:
         step = self.asked[outcome.name]
         self.mistakes.note_outcome(step, outcome)
@@ -356,13 +348,14 @@ class Run:
         if wait is None:
             return None
         is_ignored = wait.branch is not None and wait.branch.rejected_reason and not wait.branch.waiter_count
-        return EndRunRequest(refused_wait=wait.name) if is_ignored or isinstance(self._ending, Rejecting) else None
+        is_rejecting = isinstance(self._ending.value, Rejecting)
+        return EndRunRequest(refused_wait=wait.name) if is_ignored or is_rejecting else None
 
     def _report_unasked(self) -> NoReturn:
         new = [name for name in self.asked if name not in self.history.positions]
         if new:
             instead = f"asked for {new[0]!r}"
-        elif self._ending is not None:
+        elif self._ending.value is not None:
             instead = "ended"
         elif self.branches.are_busy:
             raise _silent()
@@ -386,12 +379,13 @@ class Run:
         return RunFailedError(HISTORY_MISMATCH, f"{difference}. {advice}")
 
     async def _advance_live(self) -> EndRunRequest | None:
-        if not isinstance(self._ending, Rejecting):
+        if not isinstance(self._ending.value, Rejecting):
             self._require_awaited()
-            if isinstance(self._ending, RollingBack):
+            if isinstance(self._ending.value, RollingBack):
                 self._calls.prepare_late_rollback()
         elif self.history.is_past_point_of_no_return:
-            raise too_late(*self._ending)  # The coordinator would refuse this too, but it has no traceback to log.
+            # The coordinator would refuse this too, but it has no traceback to log.
+            raise too_late(*self._ending.value)
         else:
             self._calls.drop_unsent()
         self.mistakes.require_no_fault()
@@ -402,8 +396,8 @@ class Run:
 
         # A rejection need not wait for the running steps, because the rollback settles them. A commit must wait, and so
         # must `roll_back`, because a running step may leave an effect without a compensation.
-        if isinstance(self._ending, Rejecting) and self._calls.exclusive is None:
-            return EndRunRequest(rejection=self._ending.failure)
+        if isinstance(self._ending.value, Rejecting) and self._calls.exclusive is None:
+            return EndRunRequest(rejection=self._ending.value.failure)
         if not self._calls.slow.issuperset(self._calls.running):
             self._waits.poll()
             await self.branches.changed.wait()
@@ -412,14 +406,14 @@ class Run:
 
     async def _end_when_idle(self) -> EndRunRequest | None:
         has_open_steps = bool(self._calls.running or self.history.unseen)
-        if isinstance(self._ending, RollingBack) and not has_open_steps:
-            return rollback_request(self._ending, self.asked)
-        if isinstance(self._ending, EndRunRequest) and not has_open_steps:
+        if isinstance(self._ending.value, RollingBack) and not has_open_steps:
+            return rollback_request(self._ending.value, self.asked)
+        if isinstance(self._ending.value, EndRunRequest) and not has_open_steps:
             if self.blocks.open or self.blocks.cancelled:
                 raise DefinitionError("the function returned while a task was in a savepoint: await or cancel it")
             self._calls.require_cleanup()
             self.mistakes.require_no_loose_end(has_returned=True)
-            return self._ending
+            return self._ending.value
         # Calls are still unsent although none is running. They wait for the function to compensate a cancelled call.
         if self._calls.are_in_progress and not has_open_steps:
             if self.branches.are_busy and not await self._stays_idle():
@@ -442,7 +436,7 @@ class Run:
     async def _list_waits(self) -> bool:
         """Send the open waits if the coordinator needs them now, and return whether they were sent."""
         waits = self._waits
-        if self._ending is not None:
+        if self._ending.value is not None:
             waits.asked.clear()
         # A function adds a refund with `on_compensated`, and then waits for the signal `paid`. If that wait began
         # first, it could take the payment, and an abort could roll the saga back before the refund was recorded.

@@ -80,11 +80,15 @@ class WatchedOutcome(asyncio.Future[HistoryStep]):
     def __init__(self, on_cancel: Callable[[], None]) -> None:
         super().__init__()
         self._on_cancel = on_cancel
-        self.add_done_callback(lambda _: delattr(self, "_on_cancel"))  # This breaks a reference cycle.
+
+    def set_result(self, result: HistoryStep, /) -> None:
+        super().set_result(result)
+        del self._on_cancel  # This breaks a reference cycle.
 
     def cancel(self, msg: Any = None) -> bool:
         if not self.done():
             self._on_cancel()
+            del self._on_cancel
         return super().cancel(msg)
 
 

@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Callable
 
 from amends._functions.runs.coordinator import POLL_PAUSE_S, STEP_WAIT_S, Coordinator, HandOverError
+from amends._functions.runs.history import History
 from amends._functions.runs.steps import AskedWait
-from amends.v1.saga_service_pb2 import HistoryStep, Suspension
+from amends.v1.saga_service_pb2 import Suspension
 
 
 class Waits:
-    """The waits of one run.
+    """The waits of one run. It adds their outcomes to the history.
 
     Attributes:
         asked: The waits that may still be open, oldest first.
@@ -19,12 +20,13 @@ class Waits:
     """
 
     def __init__(
-        self, coordinator: Coordinator, on_outcome: Callable[[HistoryStep], None], on_error: Callable[[Exception], None]
+        self, coordinator: Coordinator, history: History, changed: asyncio.Event, on_error: Callable[[Exception], None]
     ) -> None:
         self.asked: list[AskedWait] = []
         self.listed: Suspension | None = None
         self._coordinator = coordinator
-        self._on_outcome = on_outcome
+        self._history = history
+        self._changed = changed
         self._on_error = on_error
         self._poller: asyncio.Task[None] | None = None
 
@@ -67,4 +69,5 @@ class Waits:
         # can no longer deliver that signal. The next run finds it in the history, and delivers it in time.
         if not any(step.name == outcome.name and not step.outcome.done() for step in self.asked):
             raise HandOverError
-        self._on_outcome(outcome)
+        self._history.add(outcome)
+        self._changed.set()
