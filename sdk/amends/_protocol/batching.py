@@ -44,6 +44,7 @@ STATUS_CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 FrameT = TypeVar("FrameT")
+KeyT = TypeVar("KeyT")
 
 
 class StreamEndedError(Exception):
@@ -100,23 +101,23 @@ class FrameQueue(Generic[ItemT]):
         return taken
 
 
-class Deadlines:
+class Deadlines(Generic[KeyT]):
     """One timer for the deadlines of all pending requests, since most finish long before theirs."""
 
-    def __init__(self, expire: Callable[[int], None]) -> None:
+    def __init__(self, expire: Callable[[KeyT], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._expire = expire
-        self._deadlines_s: dict[int, float] = {}
+        self._deadlines_s: dict[KeyT, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._due_s = 0.0
 
-    def add(self, request_id: int, deadline_s: float) -> None:
-        self._deadlines_s[request_id] = deadline_s
+    def add(self, key: KeyT, deadline_s: float) -> None:
+        self._deadlines_s[key] = deadline_s
         if self._timer is None or deadline_s < self._due_s:
             self._schedule(deadline_s)
 
-    def discard(self, request_id: int) -> None:
-        self._deadlines_s.pop(request_id, None)
+    def discard(self, key: KeyT) -> None:
+        self._deadlines_s.pop(key, None)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -131,10 +132,10 @@ class Deadlines:
     def _fire(self) -> None:
         self._timer = None
         now_s = max(self._due_s, self._loop.time())
-        expired_ids = [request_id for request_id, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]
-        for request_id in expired_ids:
-            del self._deadlines_s[request_id]
-            self._expire(request_id)
+        expired = [key for key, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]
+        for key in expired:
+            del self._deadlines_s[key]
+            self._expire(key)
         if self._deadlines_s:
             self._schedule(min(self._deadlines_s.values()))
 

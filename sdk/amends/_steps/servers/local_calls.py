@@ -73,6 +73,9 @@ class LocalContext(grpc.aio.ServicerContext[Any, Any], abc.ABC):
         """Return EOF, because the request has been read already."""
         return grpc.aio.EOF
 
+    async def write(self, message: Any) -> None:
+        raise grpc.aio.UsageError("a unary handler must return its response")
+
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
         """Discard the metadata, which a coordinator never reads."""
 
@@ -212,9 +215,6 @@ class UnaryContext(LocalContext, abc.ABC):
             await super().abort(code, details, trailing_metadata)
         finally:
             self._finish(b"")
-
-    async def write(self, message: Any) -> None:
-        raise grpc.aio.UsageError("a unary handler must return its response")
 
     def done(self) -> bool:
         return self._done
