@@ -9,10 +9,16 @@ from pydantic import BaseModel, Field, field_validator
 
 from amends import Saga, Service
 from amends._client.start_requests import StoredStart, start_request
-from amends._payloads import message_class
-from amends._payloads.declarations import payload_classes
-from amends._steps.services import files_of
 from amends.v1.registry_service_pb2 import RegisterParticipantRequest
+
+try:
+    from amends._payloads import message_class
+    from amends._payloads.declarations import payload_classes
+    from amends._steps.services import files_of
+except ModuleNotFoundError:  # Release 0.11.0 has them in other folders.
+    from amends._definition.payloads import message_class
+    from amends._definition.payloads.declarations import payload_classes
+    from amends.participant._dispatch.services import files_of
 
 settings = SimpleNamespace(region="north")
 

@@ -29,8 +29,8 @@ SETTINGS = {"idle_unload_s": HOUR.total_seconds()}
 PATIENCE_S = 600
 """A crowd starts within one instant of virtual time, which can take minutes of real time on a busy machine."""
 
-SAGA_FUNCTION_PACKAGES = ("amends._functions.", "amends.participant._runs.")
-"""Releases up to 0.9.0 use the second name."""
+SAGA_FUNCTION_PACKAGES = ("amends._functions.", "amends.participant._saga_functions.")
+"""Release 0.11.0 uses the second name."""
 
 
 def rehearse(program):
