@@ -1,4 +1,4 @@
-"""The names of amends' gRPC headers and trailers. Their docstrings become docs/reference/headers.md."""
+"""The names of amends' gRPC headers and trailers. Their docstrings become tables in the manual's reference."""
 
 # From the coordinator to a participant.
 KEY = "idempotency-key"

@@ -8,7 +8,6 @@ from datetime import timedelta
 import disks
 import grpc
 import labels
-import names
 from cloud_pb2 import Bucket
 from cloud_pb2_grpc import CloudServicer, add_CloudServicer_to_server
 from google.longrunning.operations_pb2 import Operation
@@ -109,7 +108,7 @@ class Cloud(CloudServicer):
 
 @recipes.saga(timeout=timedelta(hours=2))
 async def roll_back(saga: RunningSaga, recipe: str, name: str) -> None:
-    helpers = {"read": names.require_free_name, "label": labels.create_own_bucket, "disk": disks.create_disk}
+    helpers = {"label": labels.create_own_bucket, "disk": disks.create_disk}
     await helpers[recipe](saga, name)
     raise Rejected("a later step has failed", reason="LATER")
 

@@ -1,4 +1,4 @@
-"""Runs the guide to APIs that a team cannot change. tests/system/sagas/etcd runs its etcd recipes."""
+"""Runs the guide to APIs that a team cannot change. tests/system/sagas/etcd tries its advice on etcd."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -49,8 +49,6 @@ def test_recipes_delete_only_their_own_resources_and_get_no_warning(terminal):
     terminal.write("cloud_mock.py", Path(__file__).with_name("cloud_mock.py").read_text("utf-8"))
     terminal.run("amends generate cloud.proto")
     expected = [
-        "read:free Compensated LATER absent",
-        "read:taken Compensated NAME_TAKEN exists",
         "label:free Compensated LATER absent",
         "label:taken Compensated NAME_TAKEN exists unproven",
         "label:stale-get Compensated LATER absent",

@@ -72,7 +72,6 @@ def test_service_is_idempotent(terminal):
 @pytest.mark.timeout(300)
 def test_other_servers_register_serve_and_deregister(terminal, server):
     server.stop()
-    terminal.copy(GUIDES / "remote-participants.md")
     terminal.write("aio_server.py", AIO_SERVER)
     terminal.environment["POD_IP"] = "localhost"
     for name, host in {"aio_server": "127.0.0.1", "own_server": "127.0.0.1", "remote": "localhost"}.items():

@@ -1,4 +1,4 @@
-"""Runs the guide's code and its three mistakes with the real `stripe` package, against a mock."""
+"""Runs the HTTP guide's Stripe example and three mistakes with the real `stripe` package, against a mock."""
 
 import asyncio
 import re
@@ -19,7 +19,7 @@ from tests.system.docs.stripe_mock import LOST, StripeMock
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
-GUIDE = DOCS / "guides" / "vendor-libraries.md"
+GUIDE = DOCS / "guides" / "http.md"
 DISTRUST = (
     "Your card was declined. (this rejection is not trusted, because an earlier attempt may have taken effect; "
     "codes=Codes(already_done=...) declares a code that means a duplicate. "
