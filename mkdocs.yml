@@ -100,17 +100,16 @@ nav:
       - guides/schedules.md
       - guides/testing.md
       - guides/races.md
-  - Write services:
-      - guides/function-steps.md
-      - guides/load.md
-      - guides/participants.md
-      - guides/remote-participants.md
-      - guides/other-languages.md
-      - guides/existing-apis.md
-      - guides/http.md
-      - guides/vendor-libraries.md
+  - Services:
       - guides/barrier.md
       - guides/outbox.md
+      - guides/http.md
+      - guides/load.md
+      - guides/participants.md
+      - guides/existing-apis.md
+      - guides/other-languages.md
+      - guides/grpcurl.md
+      - guides/function-steps.md
   - Integrations:
       - guides/embedded.md
       - guides/web-frameworks.md
@@ -130,7 +129,6 @@ nav:
       - guides/backup-and-restore.md
       - guides/upgrades.md
       - guides/changing-code.md
-      - guides/grpcurl.md
   - Concepts:
       - concepts/semantics.md
       - concepts/alternatives.md
@@ -164,13 +162,10 @@ nav:
       - reference/access.md
       - reference/repairs.md
       - reference/telemetry.md
-      - reference/headers.md
       - reference/participant-protocol.md
       - reference/barrier-protocol.md
       - reference/fault-matrix.md
       - reference/test-suites.md
-      - reference/adk.md
-      - reference/langgraph.md
   - Internals:
       - internals/design.md
       - internals/architecture.md
