@@ -8,7 +8,7 @@ import time
 from datetime import timedelta
 from statistics import median
 
-from amends import Committed, Saga
+from amends import Committed, RunningSaga, Saga, Service, Signal
 from benchmarks.limits import functions
 from benchmarks.limits.harness import MEMORY_CAP_BYTES, started
 from benchmarks.limits.sleepers import query, until
@@ -23,6 +23,17 @@ LEDGER_BYTES = "SELECT page_count * page_size FROM pragma_page_count(), pragma_p
 sleeping_saga = Saga("sleeping", input=functions.Loop, timeout=timedelta(days=2))
 sleeping_saga.step("first", work(Work()))
 sleeping_saga.sleep("night", timedelta(days=1))
+
+
+subscriptions = Service("bench.Subscriptions")
+renewed = Signal("renewed")
+
+
+@subscriptions.saga(timeout=timedelta(days=1), signals=[renewed], concurrency=1)
+async def subscription(saga: RunningSaga, renewals: int) -> None:
+    """Its run fills the worker, so it never stays in memory. Each wait is followed by a replay, as a long one is."""
+    for _ in range(renewals):
+        await saga.receive(renewed)
 
 
 async def sleepers(name: str, saga: Saga, count: int) -> Figures:
@@ -71,7 +82,33 @@ async def questions(count: int) -> Figures:
     return {"three_steps_median_ms": median(run_times_s) * 1e3, "ask_median_ms": median(ask_times_s) * 1e3}
 
 
-async def measure(*, sagas: int, waits: int, asks: int) -> Figures:
+async def replayed_waits(count: int) -> Figures:
+    """Compare the CPU time of a function that has `count` long waits with that of one that has a tenth as many."""
+    node_s: dict[int, float] = {}
+    own_s: dict[int, float] = {}  # of the worker and the client
+    async with started(functions.CASES[0], MEMORY_CAP_BYTES) as trial:
+        await trial.serve(subscriptions)
+        for renewals in (1, count // 10, count):  # The first is a warm-up.
+            began_s = time.process_time()
+            with trial.measure("waits", 1):
+                handle = await trial.client.start(subscription(renewals))
+                for number in range(renewals):
+                    await asyncio.sleep(REST_S)
+                    await handle.signal(renewed, event_id=str(number))
+                assert isinstance(await handle.wait(), Committed)
+            own_s[renewals] = time.process_time() - began_s
+            node_s[renewals] = trial.take_costs()["waits"]
+
+    return {
+        f"long_waits_{count}_node_cpu_s": node_s[count],
+        f"long_waits_{count}_worker_cpu_s": own_s[count],
+        "long_waits_growth": (node_s[count] + own_s[count]) / (node_s[count // 10] + own_s[count // 10]),
+    }
+
+
+async def measure(*, sagas: int, waits: int, asks: int, long_waits: int) -> Figures:
+    if long_waits:
+        return await replayed_waits(long_waits)
     if asks:
         return await questions(asks)
 
@@ -85,6 +122,7 @@ def main() -> None:
     parser.add_argument("--sagas", type=int, default=100_000)
     parser.add_argument("--waits", type=int, default=1_000, help="of the longer loop")
     parser.add_argument("--asks", type=int, default=0, help="time this many questions instead")
+    parser.add_argument("--long-waits", type=int, default=0, help="time a function with this many long waits instead")
     publish("bench-waits", asyncio.run(measure(**vars(parser.parse_args()))))
 
 
