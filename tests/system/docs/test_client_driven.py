@@ -1,10 +1,12 @@
-"""Runs the guides to client-driven sagas."""
+"""Runs the guide to client-driven sagas."""
 
 import pytest
 
-from tests.support.docs.pages import DOCS
+from tests.support.docs.pages import DOCS, blocks, named_files
 from tests.support.docs.terminal import Terminal
 from tests.support.docs.warning_check import assert_no_warning, logs_in
+
+GUIDE = DOCS / "guides" / "client-driven.md"
 
 USE_THE_REST = """
 import asyncio
@@ -12,7 +14,6 @@ import pytest
 from amends import SagaClient, SagaCompensated
 from basket import buy
 from approval import decide, request
-from test_basket import BASKET
 from wrapping import order_wrapping
 
 async def post(key):
@@ -32,8 +33,35 @@ async def main():
             print(type(await client.handle("any", order).wait()).__name__)
 
 asyncio.run(main())
+"""
+
+RUN_THE_MATRIX = """
+from contextlib import asynccontextmanager
+from tempfile import TemporaryDirectory
+from sqlalchemy import text
+from amends import Committed
+from amends.testing import FaultMatrix
+from basket import buy
+from store import open_database, sessions, store
+
+class Shelf:
+    def participants(self):
+        return dict(store=[store])
+
+    def check(self, end):
+        with sessions() as session:
+            totals = session.execute(text("SELECT account, sum(amount) FROM entry GROUP BY 1 HAVING sum(amount)"))
+            assert dict(totals.all()) == (dict(tea=1, cents=500) if isinstance(end, Committed) else dict())
+
+@asynccontextmanager
+async def empty_store():
+    with TemporaryDirectory() as folder:
+        open_database(folder + "/store.db")
+        yield Shelf()
+
+{snippet}
 cases = ("client/killed-after-call", "client/restarted-after-call", "action/late-arrival")
-print(*[BASKET.run(f"saga/reserve_0/{case}").consistent for case in cases])
+print(*[BASKET.run("saga/reserve_0/" + case).consistent for case in cases])
 """
 
 SERVE_WRAPPING = """
@@ -78,23 +106,30 @@ except WaitTimeoutError:
 @pytest.fixture(scope="module")
 def terminal(tmp_path_factory):
     with Terminal(tmp_path_factory.mktemp("guide")) as terminal:
-        terminal.copy(DOCS / "guides" / "saga-functions.md")
-        terminal.store = terminal.follow(DOCS / "guides" / "client-driven.md")["python store.py &"]
+        terminal.store = terminal.follow(GUIDE)["python store.py &"]
         yield terminal
     assert_no_warning(logs_in(terminal.folder), terminal.shown_warnings)
 
 
-def test_resume_effect_and_matrix_examples(terminal):
-    terminal.copy(DOCS / "guides" / "resuming.md")
+def test_resume_effect_and_attach_examples(terminal):
     terminal.write("serve_wrapping.py", SERVE_WRAPPING)
     wrapping = terminal.serve("python serve_wrapping.py")
     terminal.write("rest.py", USE_THE_REST)
     lines = terminal.run("python rest.py").splitlines()
     assert lines[:2] == ["Committed", "Compensated"]
-    assert lines[-1] == "True True True"
     for mail in ("paid 1000", "Sorry, your order failed."):
         terminal.store.wait_for(mail)
     wrapping.wait_for("cancelled the job 7")
+
+
+def test_matrix_example_passes_with_a_store_that_has_a_database(terminal):
+    (snippet,) = (code for code in blocks(GUIDE, "python") if "FaultMatrix" in code)
+    (terminal.folder / "matrix").mkdir()
+    terminal.write("matrix/store.py", named_files(DOCS / "guides" / "function-failures.md")["store.py"])
+    terminal.write("matrix/basket.py", named_files(GUIDE)["basket.py"])
+    terminal.write("matrix/faults.py", RUN_THE_MATRIX.format(snippet=snippet))
+
+    assert terminal.run("python matrix/faults.py").splitlines()[-1] == "True True True"
 
 
 def test_rerun_must_repeat_its_request_and_the_timeout_outlives_the_commit(terminal):

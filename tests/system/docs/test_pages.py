@@ -74,9 +74,9 @@ def test_link_leads_to_text_on_its_subject(page, subject):
     assert subject in text
 
 
-def test_control_flow_guide_quotes_the_poll():
+def test_guide_to_declared_sagas_quotes_the_poll():
     example = CHECKOUT / "participants" / "control_flow" / "provisioning.py"
-    assert blocks(DOCS / "guides" / "control-flow.md", "python")[-1] in example.read_text("utf-8")
+    assert blocks(DOCS / "guides" / "defining-sagas.md", "python")[-1] in example.read_text("utf-8")
 
 
 def test_source_cites_existing_pages():

@@ -9,9 +9,9 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import create_engine, text
 
-from amends import Committed, TryLater, outbox
+from amends import Committed, TryLater, barrier, outbox
 from amends.testing import NoFault, Rehearsal, monotonic, run
 from billing import schedule
 from tests.support.docs.pages import DOCS, named_files
@@ -25,10 +25,10 @@ RARE_POLLS = outbox.RelayOptions(poll_interval=timedelta(days=30), lease=timedel
 
 @pytest.fixture(scope="module")
 def modules(tmp_path_factory):
-    """Import the pages' files, and free their module names for other tests afterwards."""
+    """Import the page's files, and free their module names for other tests afterwards."""
     folder = tmp_path_factory.mktemp("recipes")
-    files = named_files(DOCS / "guides" / "saga-functions.md") | named_files(DOCS / "guides" / "schedules.md")
-    names = ("store", "reports", "subscription")
+    files = named_files(DOCS / "guides" / "schedules.md")
+    names = ("reports", "subscription")
     with pytest.MonkeyPatch.context() as patch:
         for name in names:
             (folder / f"{name}.py").write_text(files[f"{name}.py"], "utf-8")
@@ -42,14 +42,16 @@ def modules(tmp_path_factory):
 
 @pytest.fixture
 def recipe(modules, tmp_path):
-    modules.store.sessions.kw["bind"].dispose()
-    modules.store.open_database(tmp_path / "store.db")
-    with modules.store.sessions.begin() as session:
-        session.execute(text(modules.subscription.SCHEMA))
-        session.execute(text("INSERT INTO subscription VALUES ('club', 'visa', 900, true, 0, 0)"))
-        outbox.TABLES.create_all(session.connection())
+    engine = create_engine(f"sqlite:///{tmp_path}/club.db")
+    modules.subscription.sessions.configure(bind=engine)
+    with engine.begin() as connection:
+        for table in modules.subscription.TABLES:
+            connection.execute(text(table))
+        connection.execute(text("INSERT INTO subscription VALUES ('club', 'visa', 900, true, 0, 0)"))
+        barrier.TABLES.create_all(connection)
+        outbox.TABLES.create_all(connection)
     yield modules
-    modules.store.sessions.kw["bind"].dispose()
+    engine.dispose()
 
 
 async def run_for(days, *loops):
@@ -112,7 +114,7 @@ def test_two_workers_and_a_changed_input_start_each_day_once(recipe, monkeypatch
     reports = recipe.reports
 
     async def main():
-        async with Rehearsal({"store": [recipe.store.store, reports.reports]}) as rehearsal:
+        async with Rehearsal({"store": [reports.reports]}) as rehearsal:
             on_virtual_time = partial(reports.run_schedule, clock=lambda: rehearsal.now.timestamp())  # noqa: PLW0108 - `now` changes
             monkeypatch.setattr(reports, "run_schedule", on_virtual_time)
             await run_for(1, reports.send_reports(rehearsal.client), reports.send_reports(rehearsal.client))
@@ -129,11 +131,11 @@ def test_two_workers_and_a_changed_input_start_each_day_once(recipe, monkeypatch
 @asynccontextmanager
 async def subscribed(recipe, first=FIRST, months=1, **options):
     subscription = recipe.subscription
-    async with Rehearsal({"store": [recipe.store.store, subscription.renewals]}, **options) as rehearsal:
+    async with Rehearsal({"store": [recipe.reports.reports, subscription.renewals]}, **options) as rehearsal:
         recipe.client = rehearsal.client
-        with recipe.store.sessions.begin() as session:
+        with recipe.subscription.sessions.begin() as session:
             subscription.start(session, subscription.Period("club", first, months))
-        async with outbox.Relay(recipe.store.sessions, client=rehearsal.client, options=RARE_POLLS):
+        async with outbox.Relay(recipe.subscription.sessions, client=rehearsal.client, options=RARE_POLLS):
             yield rehearsal
 
 
@@ -144,13 +146,13 @@ async def end_of(recipe, number):
 
 
 def charge_count(recipe):
-    with recipe.store.sessions() as session:
-        return session.scalar(text("SELECT count(*) FROM entry"))
+    with recipe.subscription.sessions() as session:
+        return session.scalar(text("SELECT count(*) FROM payment"))
 
 
 def set_card(recipe, card):
     sql = "UPDATE subscription SET card = :card, revision = revision + 1 RETURNING revision"
-    with recipe.store.sessions.begin() as session:
+    with recipe.subscription.sessions.begin() as session:
         return session.scalar(text(sql), {"card": card})
 
 
@@ -214,7 +216,7 @@ class ChangeBefore(NoFault):
     """Changes the subscription after its bill was read, and before a step gets that bill."""
 
     def __init__(self, recipe, step, assignment):
-        self.sessions = recipe.store.sessions
+        self.sessions = recipe.subscription.sessions
         self.step = step
         self.sql = f"UPDATE subscription SET {assignment}, revision = revision + 1"
 
@@ -240,8 +242,8 @@ def test_an_outdated_bill_has_no_effect(recipe, card, step, assignment, amounts)
             await end_of(recipe, 0)
 
     run(main)
-    with recipe.store.sessions() as session:
-        assert list(session.scalars(text("SELECT amount FROM entry"))) == amounts
+    with recipe.subscription.sessions() as session:
+        assert list(session.scalars(text("SELECT cents FROM payment"))) == amounts
 
 
 def test_other_sagas_of_a_period_do_not_pay_again(recipe):

@@ -12,7 +12,6 @@ NEEDS = {
     "saga-function.md": [DOCS / "tutorial" / "database.md"],
     "grpcurl.md": [TUTORIAL],
     "retries.md": [GUIDES / "saga-functions.md"],
-    "schedules.md": [GUIDES / "saga-functions.md"],
     "function-failures.md": [GUIDES / "saga-functions.md"],
     "function-waits.md": [GUIDES / "saga-functions.md"],
 }

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.docs.pages import DOCS, named_files
 
-PAGE = DOCS / "reference" / "test-suites.md"
+PAGE = DOCS / "reference" / "fault-matrix.md"
 
 STORE = """
 import os
@@ -147,7 +147,7 @@ def test_pool_that_outlives_its_run_points_to_the_recipe(store):
     output = store.run(
         "python -m amends.testing test_store:CHECKOUT --case checkout/place/action/duplicate-on-two-replicas", status=1
     )
-    assert "test suite > A module-level async engine" in output
+    assert "Fault matrix > A module-level async engine" in output
 
 
 def test_pytest_django_runs_a_matrix_and_drops_its_database(django_project, postgres):
@@ -175,4 +175,4 @@ def test_orm_call_on_the_event_loop_points_to_the_recipe(django_project):
     django_project.write("test_orders.py", tests.replace("def check", "async def check"))
     output = django_project.run("python -m pytest test_orders.py -k no-fault", status=1)
     assert "SynchronousOnlyOperation" in output
-    assert "test suite > pytest-django" in output
+    assert "Fault matrix > pytest-django" in output

@@ -10,13 +10,15 @@ from tests.support.docs.pages import DOCS, apply_diff, blocks, commands, matches
 GUIDE = DOCS / "guides" / "testing.md"
 OVERLAP = DOCS / "guides" / "overlapping-sagas.md"
 
-TEST_SOLD_OUT = """
+TEST_SNIPPETS = """
+import asyncio
 from unittest.mock import patch
 
-from tickets import reserve, sale
+from outage import Outage
+from tickets import confirmed, reserve, sale
 from world import Theatre, opened
 
-from amends import Rejected
+from amends import Committed, Rejected
 from amends.testing import Rehearsal, run
 
 async def main():
@@ -26,6 +28,22 @@ async def main():
 
 def test_a_full_hall_ends_the_sale():
     assert run(main).reason == "SOLD_OUT"
+
+def test_a_sale_outlasts_an_outage():
+    async def main():
+        outage = Outage()
+        async with opened(Theatre()) as theatre, Rehearsal(theatre.participants(), fault=outage) as rehearsal:
+            handle = await rehearsal.client.start(sale(seats=2))
+            await asyncio.sleep(120)
+            assert theatre.sold() == 0
+
+            outage.is_over = True
+            await handle.signal(confirmed)
+
+            assert isinstance(await handle.wait(), Committed)
+            assert theatre.sold() == 2
+
+    run(main)
 """
 
 
@@ -36,12 +54,12 @@ def test_examples_pass(terminal):
     assert "consistent=1" in terminal.run(f"python -m amends.testing test_faults:SALE --case {case}")
 
 
-def test_the_crash_outage_and_mock_examples_pass(terminal):
+def test_the_rehearsals_pass(terminal):
     terminal.copy(GUIDE)
     (snippet,) = (code for code in blocks(GUIDE, "python") if "patch.object" in code)
-    terminal.write("test_sold_out.py", TEST_SOLD_OUT.format(snippet=indent(snippet, " " * 8)))
+    terminal.write("test_snippets.py", TEST_SNIPPETS.format(snippet=indent(snippet, " " * 8)))
 
-    assert "3 passed" in terminal.run("python -m pytest test_interruptions.py test_outage.py test_sold_out.py")
+    assert "4 passed" in terminal.run("python -m pytest test_sale.py test_snippets.py")
 
 
 def test_the_webhook_example_passes(terminal):
@@ -53,12 +71,13 @@ def test_the_webhook_example_passes(terminal):
     assert "warning" not in output
 
 
-def test_freeing_one_seat_gives_the_report_that_the_page_shows(terminal):
+def test_the_world_notices_a_compensation_that_frees_one_seat(terminal):
     terminal.copy(GUIDE)
     correct = named_files(GUIDE)["tickets.py"]
-    (report,) = blocks(GUIDE, "text")
     terminal.write("tickets.py", correct.replace("sold - :seats", "sold - 1"))
-    assert matches(f"{report}…\n", terminal.run(report.partition("  replay  ")[2].strip(), status=1))
+
+    command = "python -m amends.testing test_faults:SALE --case sale/reserve/action/abort-during"
+    assert "World.check: AssertionError: sold: 1" in terminal.run(command, status=1)
 
 
 def test_overlapping_transfers_overdraw_an_account(terminal):

@@ -14,8 +14,8 @@ def test_examples_type_check(terminal):
     """All runs share one folder and its cache, because checking the SDK takes most of mypy's time."""
     terminal.write("mypy.ini", "[mypy]\n")  # Otherwise mypy finds this project's configuration in a parent folder.
 
-    # This guide runs mypy itself.
-    terminal.follow(*guides("defining-sagas"))
+    terminal.copy(*guides("defining-sagas"))
+    terminal.run("mypy --strict holiday.py tour.py")
 
     terminal.copy(*guides("saga-functions", "function-waits", "function-failures", "schedules"), DOCS / "index.md")
     terminal.run("mypy --strict place_order.py two_ways.py reports.py subscription.py approvals.py rentals.py")

@@ -65,7 +65,7 @@ UNWATCHED_REPORTS = WarningKind(
     " amends.internal.v1alpha1.LongStepService through your proxy and interceptors",
     "A long step makes reports, and no coordinator's request for them arrives. An `async def` step that blocks the"
     " event loop keeps those requests out, and may then run several times at once. The notice is expected if the saga"
-    " began before the step had `heartbeat=`, or if the coordinator's release has no heartbeats.",
+    " began before the step had `heartbeat=`.",
 )
 REJECTION_METADATA_DROPPED = WarningKind(
     "rejection-metadata-dropped",

@@ -51,7 +51,7 @@ class World(Participants, Protocol):
     Each case needs fresh data. A world may keep one database if it first empties every table, including those of the
     barrier, because cases reuse idempotency keys. To give each case its own connection, write the steps as methods, and
     create their instances in `participants`. A world that needs no clean-up can be passed as `world=lambda:
-    nullcontext(MyWorld())`. For asyncpg, pytest-xdist and pytest-django, see "Fault matrices in a test suite" in the
+    nullcontext(MyWorld())`. For asyncpg, pytest-xdist and pytest-django, see "Fault matrix > In a test suite" in the
     amends manual.
     """
 

@@ -353,7 +353,7 @@ def test_sale(fault_case):
 @pytest.mark.exhaustive
 def test_failure_under_xdist_points_to_the_recipe(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "-p", "xdist.plugin", "-n", "1", tests=FAILS)
-    assert "test suite > Parallel workers" in output, output
+    assert "Fault matrix > Parallel workers" in output, output
 
 
 def test_plugin_imports_no_heavy_modules() -> None:
