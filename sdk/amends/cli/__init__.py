@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import sys
 
@@ -17,7 +18,8 @@ def main() -> int:
         print(error, file=sys.stderr)
         return 1
 
-    gc.set_threshold(10_000)  # Imports leave little garbage, and looking for it takes a tenth of their time.
+    gc.set_threshold(100_000)  # Imports leave little garbage, and looking for it takes a tenth of their time.
+    atexit.register(gc.freeze)  # The end of the process frees everything, and much faster than the collector.
     with default_sigint():
         from amends.cli.app import run
     return run()

@@ -15,7 +15,7 @@ from amends.cli.operator.bulk import BulkProgress, PacedRun
 from amends.cli.operator.errors import USAGE, CommandError
 from amends.cli.operator.retries import STILL_FAILING
 from amends.cli.options import trimmed
-from amends.cli.render.show import console
+from amends.cli.render.terminal import console
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
 REFUSALS_SHOWN = 20

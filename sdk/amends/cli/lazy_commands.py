@@ -1,10 +1,10 @@
-"""The top-level commands. Each is imported when it is used, because together they load most of the SDK."""
+"""Imports each command when it is used, because together they load most of the SDK."""
 
 from __future__ import annotations
 
 from collections import UserDict
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -18,7 +18,7 @@ class Command(NamedTuple):
 
     module: str
     attribute: str
-    summary: str
+    summary: str | None = None
 
 
 COMMANDS = {
@@ -31,7 +31,7 @@ COMMANDS = {
     "check": Command("check", "check", "Validate saga definitions and explain each step."),
     "whoami": Command("token", "whoami", "Show the name and roles that your credentials have."),
     "version": Command("version", "version", "Print the version of amends."),
-    "saga": Command("saga", "saga_commands", "Start, inspect and control sagas."),
+    "saga": Command("saga_group", "saga_commands", "Start, inspect and control sagas."),
     "definition": Command("definition", "definition_commands", "Register and inspect saga definitions."),
     "participant": Command("participant", "participant_commands", "List participants, and add or remove static ones."),
     "node": Command("cluster", "node_commands", "Inspect the coordinator nodes of a ledger."),
@@ -43,15 +43,23 @@ COMMANDS = {
 
 
 # typer vendors click in a private package, so its command, context and formatter classes have no public import.
-class LazyCommands(PlainErrors):
-    """The root group. It lists `COMMANDS` without importing them."""
+class LazyGroup(PlainErrors):
+    """A group whose commands are in `table`."""
+
+    table: ClassVar[dict[str, Command]]
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = _LoadedOnLookup(COMMANDS)
+        self.commands = _LoadedOnLookup(self.table)
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(self.commands)
+
+
+class LazyCommands(LazyGroup):
+    """The root group. It lists `COMMANDS` without importing them."""
+
+    table = COMMANDS
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         summaries = [TyperCommand(name, help=command.summary) for name, command in COMMANDS.items()]

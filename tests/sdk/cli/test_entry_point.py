@@ -50,6 +50,7 @@ def test_without_the_cli_extra(module: str) -> None:
         ("--help", {*COORDINATOR, "asyncio", "grpc", "rich", "amends.cli.commands.saga"}),
         ("version", {*COORDINATOR, "asyncio", "grpc", "rich", "amends.cli.commands.saga"}),
         ("saga --help", {*COORDINATOR, "amends.cli.commands.check", "amends.participant"}),
+        ("saga list --help", {*COORDINATOR, "amends._definition", "amends._payloads"}),
         ("migrate --ledger-url sqlite:///{folder}/new.db", {"amends.cli.commands.saga"}),
     ],
 )

@@ -13,6 +13,7 @@ from amends.cli.console.rendering import relative
 from amends.cli.operator.summary import MAX_ROWS, summarize
 from amends.cli.render import show
 from amends.cli.render.rows import saga_rows
+from amends.cli.render.terminal import console
 from amends.cli.render.views import Display, PipeView
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Attempt, Intent, Saga
 
@@ -61,7 +62,7 @@ def test_rare_failure_is_not_folded_with_others_of_its_status_code():
 
 @pytest.mark.parametrize(("expand", "line_counts"), [((), range(20, 70)), (("*",), [402])])
 def test_pipe_follows_a_growing_fan_out(capsys, expand, line_counts):
-    view = PipeView(show.console(), Display(expand))
+    view = PipeView(console(), Display(expand))
     saga = Saga(saga_id="s", state=Saga.STATE_RUNNING)
     for n in range(0, 200, 4):
         for state in (Intent.STATE_PENDING, Intent.STATE_SUCCEEDED):
@@ -74,7 +75,7 @@ def test_pipe_follows_a_growing_fan_out(capsys, expand, line_counts):
 
 
 def test_pipe_reports_a_repeated_error_less_and_less(capsys):
-    view = PipeView(show.console(), Display())
+    view = PipeView(console(), Display())
     for count in range(1, 101):
         error = "timeout" if count < 90 else "refused"
         view.show_saga(Saga(intents=[call("pay", Intent.STATE_PENDING, attempt_count=count, last_error=error)]))
@@ -98,7 +99,7 @@ def test_trace_of_a_running_saga_is_marked_as_incomplete(state):
 @pytest.mark.parametrize("is_live", [False, True])
 def test_long_id_leaves_the_other_columns_on_screen(monkeypatch, is_live):
     terminal = Console(force_terminal=True, width=100, height=40)
-    monkeypatch.setattr(show, "console", lambda: terminal)
+    monkeypatch.setattr("amends.cli.render.terminal.console", lambda: terminal)
     sagas = [Saga(saga_id=each, definition_name="order", state=Saga.STATE_COMMITTED) for each in (LONG_ID, "short")]
     lines = [line.plain for line in saga_rows(sagas, terminal, width=100 if is_live else None)]
     rows = [line for line in lines if "COMMITTED" in line]

@@ -3,7 +3,7 @@
 import pytest
 
 from amends.cli.render.rows import saga_line
-from amends.cli.render.show import console
+from amends.cli.render.terminal import console
 from amends.cli.render.views import Display, PipeView, SagaDetail
 from amends.v1.saga_pb2 import DIRECTION_ACTION, Intent, Saga
 

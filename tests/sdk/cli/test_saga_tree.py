@@ -8,7 +8,8 @@ import pytest
 from rich.console import Console
 
 from amends._text.formats import cut, duration
-from amends.cli.render.show import console, saga_tree
+from amends.cli.render.show import saga_tree
+from amends.cli.render.terminal import console
 from amends.v1.saga_pb2 import RESOLUTION_UNDONE_BY_HAND, Intent, Saga
 from tests.support.cli.sagas import at, committed_saga, stuck_saga
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from amends import AmendsError, SagaClient
-from amends.cli.render import show
+from amends.cli.render import terminal
 from tools.demos.errors import DemoFailedError
 from tools.demos.shop.audit import Finding, audit
 from tools.demos.shop.claims import Claim, claim_of
@@ -88,7 +88,7 @@ def main() -> int:
     modes.add_argument("--console", action="store_true", help="leave the shop running, with the web console")
     modes.add_argument("--secure", action="store_true", help="use mutual TLS, tokens and least-privilege grants")
     options = parser.parse_args()
-    console = show.console()
+    console = terminal.console()
     try:
         return asyncio.run(run(console, secure=options.secure, web_console=options.console))
     except (asyncio.CancelledError, KeyboardInterrupt):

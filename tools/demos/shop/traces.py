@@ -21,7 +21,7 @@ from rich.tree import Tree
 
 import amends
 from amends import ParticipantServer, SagaClient, SignalRefusedError
-from amends.cli.render import show
+from amends.cli.render import terminal
 from amends.v1 import saga_pb2
 from amends.v1.operator_service_pb2 import RetryDeadLetterRequest, TerminateSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -274,4 +274,4 @@ def _summary(sagas: Sequence[Saga], traces: Sequence[Trace]) -> int:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="make trace-demo", description=__doc__)
     parser.add_argument("--jaeger", action="store_true", help="leave the traces in a running Jaeger (make jaeger)")
-    sys.exit(asyncio.run(_run(show.console(), with_jaeger=parser.parse_args().jaeger)))
+    sys.exit(asyncio.run(_run(terminal.console(), with_jaeger=parser.parse_args().jaeger)))

@@ -13,7 +13,7 @@ from amends._text.formats import cut, instant
 from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
 from amends.cli.operator.connection import MAX_PAGE_SIZE
 from amends.cli.options import command_group
-from amends.cli.render.show import QUIET, columns, print_lines
+from amends.cli.render.terminal import QUIET, columns, print_lines
 from amends.v1.operator_service_pb2 import ListNodesRequest, ListNodesResponse, Node
 
 node_commands = command_group("Inspect the coordinator nodes of a ledger.")

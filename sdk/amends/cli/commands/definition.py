@@ -24,7 +24,7 @@ from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import USAGE, CommandError
 from amends.cli.options import DEFAULT_LIMIT, command_group, trimmed
 from amends.cli.render.check_report import LONGEST_SENTENCE, Checked, print_report
-from amends.cli.render.show import columns, console, print_lines
+from amends.cli.render.terminal import columns, console, print_lines
 from amends.errors import CoordinatorError
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_service_pb2 import (

@@ -17,7 +17,7 @@ from amends.cli.operator.errors import CommandError
 from amends.cli.operator.filters import read_enum
 from amends.cli.operator.holds import unmatched_holds
 from amends.cli.options import Reason, command_group, login_name, trimmed
-from amends.cli.render.show import columns, print_lines
+from amends.cli.render.terminal import columns, print_lines
 from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest
 
 Scope = Annotated[str, typer.Argument(metavar="SCOPE", help="participant, definition or everything.")]

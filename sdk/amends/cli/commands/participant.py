@@ -20,7 +20,7 @@ from amends.cli.operator.failing import failing_heading
 from amends.cli.operator.filters import read_headers
 from amends.cli.operator.queues import slot_holders
 from amends.cli.options import command_group, trimmed, user_path
-from amends.cli.render.show import BAD, QUIET, columns, print_lines
+from amends.cli.render.terminal import BAD, QUIET, columns, print_lines
 from amends.v1.operator_service_pb2 import FailingMethod, GetQueueStatisticsRequest, QueueStatistics, SlotHolder
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,

@@ -22,7 +22,8 @@ from rich.text import Text
 from amends._text.formats import LONGEST_NAME, cut, cut_middle, duration, instant
 from amends.cli.operator.labels import step_label
 from amends.cli.operator.timeline import Flag, Kind, Lane, NodeChange, Span, Timeline
-from amends.cli.render.show import BACKWARD, BAD, BUSY, OUTCOME_STYLES, QUIET, milestone_line
+from amends.cli.render.show import OUTCOME_STYLES, milestone_line
+from amends.cli.render.terminal import BACKWARD, BAD, BUSY, QUIET
 
 MIN_AXIS_COLUMNS = 20
 MAX_NODE_CHANGES = 6

@@ -14,7 +14,7 @@ from rich.text import Text
 from amends._text.formats import cut
 from amends._warnings.emitting import is_accepted
 from amends._warnings.entries.definitions import LONG_LOCK
-from amends.cli.render.show import BACKWARD, BAD, GOOD, QUIET
+from amends.cli.render.terminal import BACKWARD, BAD, GOOD, QUIET
 
 if TYPE_CHECKING:
     from amends.v1.saga_definition_pb2 import SagaDefinition

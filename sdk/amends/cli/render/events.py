@@ -13,7 +13,8 @@ from amends._text.formats import LONGEST_ERROR, LONGEST_NAME, cut, duration
 from amends._warnings.repair import cause_name, resolution_advice
 from amends.cli.operator.diagnosis import failure_text, unproven_title
 from amends.cli.operator.labels import LAUNCH_ADVICE
-from amends.cli.render.show import BACKWARD, BAD, BUSY, GOOD, OUTCOME_STYLES, QUIET, STATE_STYLES, console
+from amends.cli.render.show import OUTCOME_STYLES
+from amends.cli.render.terminal import BACKWARD, BAD, BUSY, GOOD, QUIET, STATE_STYLES, console
 from amends.v1.saga_pb2 import Outcome
 
 if TYPE_CHECKING:

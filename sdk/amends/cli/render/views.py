@@ -33,7 +33,8 @@ from amends.cli.operator.summary import WHOLE_INTENTS, Fold, Loop, Summary, has_
 from amends.cli.operator.timeline import MAX_LANES, timeline
 from amends.cli.render.bars import ASCII, UNICODE, Drawing, draw
 from amends.cli.render.rows import saga_line, saga_rows
-from amends.cli.render.show import (
+from amends.cli.render.show import due_text, function_lines, loop_line, saga_tree
+from amends.cli.render.terminal import (
     BACKWARD,
     BAD,
     BUSY,
@@ -41,12 +42,8 @@ from amends.cli.render.show import (
     QUIET,
     age,
     console,
-    due_text,
-    function_lines,
-    loop_line,
     print_lines,
     saga_state,
-    saga_tree,
     state_text,
     wait_text,
 )

@@ -20,7 +20,7 @@ from amends._client.rpc.notices import Notices
 from amends.cli.app import app
 from amends.cli.commands import watch
 from amends.cli.connection import connect
-from amends.cli.render.show import console
+from amends.cli.render.terminal import console
 from amends.cli.render.views import Display, PipeView
 from amends.v1.saga_service_pb2 import ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub

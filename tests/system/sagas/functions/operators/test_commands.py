@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from amends import SyncSagaClient
-from amends.cli.render.show import console
+from amends.cli.render.terminal import console
 from amends.cli.render.views import Display, PipeView
 from tests.support.scenarios.billing import MARKUP, Bill, Card, Receipt, awaits_card, book, renew, world
 from tests.system.sagas.reruns.pages import link, submit
