@@ -35,7 +35,6 @@ def order_pipeline(model: BaseLlm | str, coordinator: SagaClient | str) -> SagaS
     return SagaSequence(
         name="order",
         coordinator=coordinator,
-        resume="rerun",
         sub_agents=[
             planner,
             saga_stage(price, request=lambda state: state["plan"]["item"], output_key="total", read_only=True),
