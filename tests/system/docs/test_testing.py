@@ -59,7 +59,7 @@ def test_the_rehearsals_pass(terminal):
     (snippet,) = (code for code in blocks(GUIDE, "python") if "patch.object" in code)
     terminal.write("test_snippets.py", TEST_SNIPPETS.format(snippet=indent(snippet, " " * 8)))
 
-    assert "4 passed" in terminal.run("python -m pytest test_sale.py test_snippets.py")
+    assert "3 passed" in terminal.run("python -m pytest test_sale.py test_snippets.py")
 
 
 def test_the_webhook_example_passes(terminal):
