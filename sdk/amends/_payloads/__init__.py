@@ -39,7 +39,7 @@ from google.protobuf.message import Message
 
 from amends._payloads.classes import DERIVED_NAME
 from amends._payloads.codec import Codec, Reading
-from amends._payloads.derive import codec_of, mark_removed, value_codec
+from amends._payloads.derive import any_class_removes_fields, codec_of, mark_removed, value_codec
 from amends._payloads.ignored_annotations import check_fields
 from amends._protocol.payloads.edits import mark_non_default
 from amends.errors import DefinitionError, WrongMessageError
@@ -98,8 +98,12 @@ def message_class(payload_type: Any, what: str = "the payload type") -> type[Mes
 
 def to_message(payload_type: type, value: object, what: str = "the payload") -> Message:
     """Convert a value of `payload_type`, or raise `WrongMessageError`."""
+    wanted = message_class(payload_type)
+    if type(value) is wanted:
+        return value
+
     # Compare names, not classes: the same type from another descriptor pool is valid.
-    expected = message_class(payload_type).DESCRIPTOR.full_name
+    expected = wanted.DESCRIPTOR.full_name
     if isinstance(value, Message) and value.DESCRIPTOR.full_name == expected:
         return value
     codec = payload_codec(payload_type)
@@ -124,9 +128,13 @@ def to_repeatable(payload_type: type, value: object, what: str, *, sends_descrip
     codec = payload_codec(payload_type)
     if codec is None:
         return message
+    marks_defaults = codec.private_defaults or not sends_descriptors
+    if not (marks_defaults or any_class_removes_fields()):
+        return message
+
     if message is value:  # A call such as `pay(order)` has already encoded it, and may be used again.
         message = codec.message.FromString(message.SerializePartialToString())
-    if codec.private_defaults or not sends_descriptors:
+    if marks_defaults:
         mark_non_default(message, codec.has_private_default)
     mark_removed(message)
     return message

@@ -255,6 +255,9 @@ class Dataclass(PayloadClass):
         # Only the constructor can give a setter its value again, which no stored attribute could.
         return attributes | dict.fromkeys(self._setters, MISSING)
 
+    def arguments(self, values: Values) -> Values:
+        return values if self.config is None else super().arguments(values)  # Only Pydantic has aliases.
+
     def restore(self, values: Values, given: Collection[str]) -> object:
         if not self.has_hooks and self.config is None:
             return self.validate(values)

@@ -19,7 +19,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, cast
 
@@ -40,7 +40,7 @@ from amends._payloads.protos.descriptors import descriptor_of
 from amends._payloads.time_zones import has_changing_offset
 from amends._payloads.validator_errors import is_refusal
 from amends._payloads.value_types import attribute_marks, attributes_in, attributes_text
-from amends._protocol.payloads.marks import add_marks, has_undeclared_field, marks_of
+from amends._protocol.payloads.marks import EMPTY_MARKS, add_marks, has_undeclared_field, marks_of
 from amends._protocol.payloads.rules import (
     DATACLASS,
     DEPTH_LIMIT,
@@ -222,7 +222,7 @@ class FieldCodec:
                 raise ValueError("two keys convert to the same key, so an entry would be lost")
             return entries
 
-        items = [self._convert(self.item.checked, item) for item in value]
+        items = self._convert(list, map(self.item.checked, value))
         if self.container not in SETS:
             return items
 
@@ -259,19 +259,21 @@ class FieldCodec:
     def decode(self, stored: Any, reading: Reading, holder: Holder, marks: FieldMarks | None) -> object:
         """Return the Python value of a message's field."""
         item = self.item
+        decode = partial(item.decode, reading=reading, holder=holder) if isinstance(item, Codec) else item.decode
+        if marks or self.key:
+            return self._convert(self._decode_marked, stored, decode, marks or {})
+        return self._convert(self.container, map(decode, stored)) if self.container else self._convert(decode, stored)
 
-        def decode_item(value: Any, own: ValueMarks | None = None) -> object:
-            if isinstance(item, Codec):
-                return self._convert(item.decode, value, reading, holder)
-            if own is None or item.with_marks is None:
-                return item.decode(value)
-            return item.with_marks(item.decode(value), own)
+    def _decode_marked(self, stored: Any, decode: Callable[[Any], object], marks: FieldMarks) -> object:
+        """Decode a field that may have zones or an order."""
+        with_marks = self.item.with_marks
+
+        def decode_item(value: Any, own: ValueMarks | None) -> object:
+            return decode(value) if own is None or with_marks is None else with_marks(decode(value), own)
 
         if self.key:
-            entries = map_entries(stored, marks or {})
+            entries = map_entries(stored, marks)
             return {self.key.decode(key): decode_item(stored[key], own) for key, own in entries.items()}
-        if not marks:
-            return self.container(map(decode_item, stored)) if self.container else decode_item(stored)
         if self.container:
             return self.container(decode_item(value, marks.get(index)) for index, value in enumerate(stored))
         return decode_item(stored, marks.get(None))
@@ -300,6 +302,7 @@ class Codec:
     rule = PayloadValue()
     secret = False
     marks = None
+    with_marks = None
     message: type[Message]
     removed_fields: tuple[str, ...] = ()
 
@@ -437,44 +440,59 @@ class Codec:
         )
 
     @cached_property
-    def _flat_types(self) -> dict[str, ValueType]:
-        """The type of each field, if this is a plain dataclass of single values. Otherwise it is empty.
+    def _is_plain(self) -> bool:
+        """Whether this is a dataclass without validators at any depth. Only a field without a value needs a rule."""
+        return type(self.kind) is Dataclass and not self.validates
 
-        The items of a list are usually of this kind. Unless a field is None or missing, they need no other rule.
-        """
-        types = {
+    @cached_property
+    def _scalars(self) -> dict[str, ValueType]:
+        """The type of each field that holds a single value without fields."""
+        return {
             name: field.item
             for name, field in self.fields.items()
             if not (isinstance(field.item, Codec) or field.container)
         }
-        is_flat = type(self.kind) is Dataclass and not self.validates and len(types) == len(self.fields)
-        return types if is_flat else {}
+
+    @cached_property
+    def _is_flat(self) -> bool:
+        """Whether this is a plain dataclass of single values, as the items of a list usually are."""
+        return self._is_plain and len(self._scalars) == len(self.fields)
 
     def _encode_flat(self, instance: object) -> Message | None:
-        values = {name: getattr(instance, name) for name in self.fields}
-        if any(value is None for value in values.values()):
-            return None
+        """Return None if the object needs marks, or is invalid. The general path then names the field."""
+        encoded: Values = {}
         try:
-            message = self.message(**{name: kind.checked(values[name]) for name, kind in self._flat_types.items()})
-            if self._marked_fields and any(self.fields[name].value_marks(values[name]) for name in self._marked_fields):
-                return None
+            for name, kind in self._scalars.items():
+                value = getattr(instance, name)
+                if value is None:
+                    return None
+                encoded[name] = kind.checked(value)
+                if kind.marks and kind.marks(value):
+                    return None
+            message = self.message(**encoded)
         except VALUE_ERRORS:
-            return None  # The general path names the field.
-        add_marks(message, _NO_MARKS)
+            return None
+        message.MergeFromString(EMPTY_MARKS)
         return message
 
-    def _decode_flat(self, message: Message) -> object:
-        stored = message.ListFields()
-        if len(stored) != len(self.fields):
-            return None
-        try:
-            return self.kind.cls(**{field.name: self._flat_types[field.name].decode(value) for field, value in stored})
-        except VALUE_ERRORS:
-            return None  # The general path names the field.
+    def _decode_plain(self, message: Message, reading: Reading) -> object:
+        """Decode a plain dataclass whose fields all have a value."""
+        values: Values = {}
+        scalars = self._scalars
+        for name, field in self.fields.items():
+            stored = getattr(message, name)
+            try:
+                if name in scalars:
+                    values[name] = scalars[name].decode(stored)
+                else:
+                    values[name] = field.decode(stored, reading, Holder.PLAIN, None)
+            except VALUE_ERRORS as error:
+                raise UnreadablePayloadError(f"{self._prefix(name)}{error}") from error
+        return self._validate(values)
 
     def checked(self, instance: object) -> Message:
         """Encode an object, or raise one of `VALUE_ERRORS`."""
-        if self._flat_types and type(instance) is self.kind.cls and (flat := self._encode_flat(instance)) is not None:
+        if self._is_flat and type(instance) is self.kind.cls and (flat := self._encode_flat(instance)) is not None:
             return flat
 
         values = self.kind.values(instance)
@@ -539,9 +557,10 @@ class Codec:
     def decode(self, message: Message, reading: Reading, holder: Holder = Holder.PLAIN) -> object:
         """Build an object, or raise `UnreadablePayloadError`. Validators run unless they already have."""
         marks = marks_of(message)
-        is_flat = self._flat_types and holder is Holder.PLAIN and marks == _NO_MARKS
-        if is_flat and (instance := self._decode_flat(message)) is not None:
-            return instance
+        is_plain = self._is_plain and holder is Holder.PLAIN and marks == _NO_MARKS
+        if is_plain and len(message.ListFields()) == len(self.fields):
+            return self._decode_plain(message, reading)
+
         instance = self._decode_general(message, marks, reading, holder)
         if self._keeps_order and (order := field_marks(marks, OWN).get(None)) is not None:
             return in_order(cast("Values", instance), order)

@@ -150,6 +150,11 @@ def _check_field_names(cls: type, names: list[str]) -> None:
             raise DefinitionError(f"{cls.__name__} has the field {name!r}: use an ASCII identifier, or a plain dict")
 
 
+def any_class_removes_fields() -> bool:
+    """Return whether `mark_removed` may change a message."""
+    return bool(_removals)
+
+
 def mark_removed(message: Message) -> None:
     """Record `__amends_removed__` at any depth, so that the coordinator recognises a repeat of an older payload."""
     if not _removals:

@@ -76,6 +76,9 @@ class ValueType:
 
     def checked(self, value: object) -> Any:
         """Encode a value, or raise `TypeError` or `ValueError`."""
+        if type(value) is self.accepted[0]:
+            return self.encode(value)
+
         is_accepted = isinstance(value, self.accepted) or is_instance(value, self.accepted[0])
         # A datetime is a date, but storing it as one would drop its time.
         if is_accepted and not (self.tag == "date" and isinstance(value, datetime)):
@@ -88,8 +91,10 @@ class ValueType:
 
 def is_instance(value: object, cls: type) -> bool:
     """Like `isinstance`, but a class that was defined again, as by a notebook's cell, counts as the same class."""
+    if isinstance(value, cls):
+        return True
     name = cls.__module__, cls.__qualname__
-    return isinstance(value, cls) or any((base.__module__, base.__qualname__) == name for base in type(value).__mro__)
+    return any((base.__module__, base.__qualname__) == name for base in type(value).__mro__)
 
 
 _TEXT_READERS: dict[type, Callable[[str], object]] = {Decimal: Decimal, UUID: UUID, date: date.fromisoformat}

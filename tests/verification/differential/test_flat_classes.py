@@ -29,7 +29,8 @@ def test_both_paths_give_the_same_bytes_and_objects(hint, monkeypatch):
     instances = [cls(evaluate(value.source), note) for value in hint.values for note in ("", "a", None)]
 
     short = [results(codec, instance) for instance in instances]
-    monkeypatch.setattr(codec, "_flat_types", {})
+    monkeypatch.setattr(codec, "_is_plain", False)
+    monkeypatch.setattr(codec, "_is_flat", False)
 
     assert short == [results(codec, instance) for instance in instances]
 

@@ -13,8 +13,8 @@ from amends._protocol.payloads.marks import (
     has_undeclared_field,
     implied_marks,
     marks_of,
-    python_messages,
     set_marks,
+    unmarked_messages,
 )
 from amends._protocol.payloads.reading import UnreadableFieldError, has_value, read_path
 from amends._protocol.payloads.rules import BOX, UNION, field_name, field_rule, payload_form, value_field
@@ -142,9 +142,8 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
             holder.ClearField(last.field.name)
             fields.append((holder, last.field))
 
-    for _, inner in python_messages(literals):
-        if payload_form(inner.DESCRIPTOR) not in (0, UNION) and marks_of(inner) is None:
-            add_marks(inner, implied_marks(inner))
+    for inner in unmarked_messages(literals):
+        add_marks(inner, implied_marks(inner))
 
     described = literals.DESCRIPTOR.fields
     fields += ((literals, field) for field in described if field.name in cleared and marks_are_implied)

@@ -14,17 +14,17 @@ import zlib
 from collections import defaultdict
 from functools import lru_cache
 from itertools import chain, groupby, repeat
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from amends._protocol import headers
-from amends._protocol.payloads.rules import class_rules, field_rule, is_ambiguous, value_field
+from amends._protocol.payloads.rules import UNION, class_rules, field_rule, is_ambiguous, payload_form, value_field
 from amends.v1.payload_marks_pb2 import MarkedPayload, MarksTable, PayloadMarks
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
     from google.protobuf.any_pb2 import Any as AnyMessage
     from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -42,6 +42,12 @@ _ACCEPTED = MarkedPayload.ACCEPTED_REQUEST_FIELD_NUMBER
 _MARKS_TAG = MarkedPayload(marks=[b""]).SerializeToString()[:-1]
 _ACCEPTED_TAG = MarkedPayload(accepted_request=b"").SerializeToString()[:-1]
 _LENGTH_DELIMITED = 2
+
+EMPTY_MARKS = MarkedPayload(marks=[b""]).SerializeToString()
+"""The serialized field of the usual marks, which say only that an SDK has encoded the message."""
+
+_unknown_fields = cast("Callable[[Message], Iterable[Any]]", UnknownFieldSet)
+"""The stubs do not say that an `UnknownFieldSet` is iterable."""
 
 
 def marks_of(message: Message) -> PayloadMarks | None:
@@ -63,9 +69,21 @@ def implied_marks(message: Any) -> PayloadMarks:
     return marks
 
 
+def unmarked_messages(literal: Message) -> Iterator[Message]:
+    """Yield each message of a literal that needs `implied_marks`, because it has none of its own and is no union."""
+    for _, inner in python_messages(literal):
+        if marks_of(inner) is None and payload_form(inner.DESCRIPTOR) not in (0, UNION):
+            yield inner
+
+
 def add_marks(message: Message, marks: PayloadMarks | MarksTable) -> None:
     """Merge marks into those of a message."""
-    message.MergeFromString(MarkedPayload(marks=[marks.SerializeToString()]).SerializeToString())
+    message.MergeFromString(_as_field(marks))
+
+
+def _as_field(marks: PayloadMarks | MarksTable) -> bytes:
+    data = marks.SerializeToString()
+    return MarkedPayload(marks=[data]).SerializeToString() if data else EMPTY_MARKS
 
 
 def set_marks(message: Message, marks: PayloadMarks | None) -> None:
@@ -104,11 +122,18 @@ def has_sdk_fields(data: bytes) -> bool:
 
 def python_messages(message: Any, path: tuple[int, ...] = ()) -> Iterator[tuple[tuple[int, ...], Any]]:
     """Yield each derived message with the field numbers that lead to it, outermost first."""
-    if class_rules(message.DESCRIPTOR) is not None:
+    is_derived, fields = _layout(message.DESCRIPTOR)
+    if is_derived:
         yield path, message
-    for field in _python_fields(message.DESCRIPTOR):
-        for inner in values_of(message, field):
-            yield from python_messages(inner, (*path, field.number))
+
+    for field, is_leaf in fields:
+        inner_path = (*path, field.number)
+        values = values_of(message, field)
+        if is_leaf:
+            yield from zip(repeat(inner_path), values)
+        else:
+            for inner in values:
+                yield from python_messages(inner, inner_path)
 
 
 def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
@@ -129,9 +154,10 @@ def detach(message: Message, *, removes: bool = True) -> MarksTable:
         by_path[path].append(marks)
         if removes and marks is not None:
             set_marks(inner, None)
+
     table = MarksTable()
     for path, path_marks in by_path.items():
-        if any(marks is not None for marks in path_marks):
+        if any(path_marks):
             for marks, run in groupby(path_marks):
                 table.runs.add(path=path, message_count=len(list(run)), marks=marks)
     return table
@@ -142,18 +168,15 @@ def attach(message: Message, table: MarksTable | None) -> None:
     if table is None:
         return
 
-    by_path: dict[tuple[int, ...], list[Iterator[PayloadMarks | None]]] = defaultdict(list)
+    runs: dict[tuple[int, ...], list[Iterator[bytes]]] = defaultdict(list)
     for run in table.runs:
-        marks = run.marks if run.HasField("marks") else None
-        by_path[tuple(run.path)].append(repeat(marks, run.message_count))
-    pending = {path: chain.from_iterable(runs) for path, runs in by_path.items()}
-    if not pending:
-        return
+        field = _as_field(run.marks) if run.HasField("marks") else b""
+        runs[tuple(run.path)].append(repeat(field, run.message_count))
+    pending = dict(zip(runs, map(chain.from_iterable, runs.values()), strict=True))
 
     for path, inner in python_messages(message):
-        marks = next(pending[path], None) if path in pending else None
-        if marks is not None:
-            add_marks(inner, marks)
+        if path in pending:
+            inner.MergeFromString(next(pending[path], b""))
 
 
 def header_of(table: MarksTable) -> str:
@@ -203,29 +226,34 @@ def split_accepted_request(response: bytes, kind: Descriptor) -> tuple[bytes, by
     return carrier.SerializeToString(), request
 
 
+class _Layout(NamedTuple):
+    """Where a type of message holds derived messages.
+
+    Attributes:
+        fields: Each field that holds them, and whether they hold no further ones.
+    """
+
+    is_derived: bool
+    fields: tuple[tuple[FieldDescriptor, bool], ...]
+
+
 @lru_cache(maxsize=2048)
-def _python_fields(message: Descriptor) -> tuple[FieldDescriptor, ...]:
+def _layout(message: Descriptor) -> _Layout:
+    fields = [(field, not _python_fields(kind)) for field, kind in _python_fields(message)]
+    return _Layout(class_rules(message) is not None, tuple(fields))
+
+
+def _python_fields(message: Descriptor) -> list[tuple[FieldDescriptor, Descriptor]]:
     """A compensation's request holds derived messages, but no other protobuf message is searched deeper than that."""
-    fields: list[FieldDescriptor] = []
-    for field in message.fields:
-        kind = value_field(field).message_type
-        if kind is not None and class_rules(kind) is not None:
-            fields.append(field)
-    return tuple(fields)
-
-
-def _unknown_fields(message: Message) -> list[Any]:
-    fields = UnknownFieldSet(message)
-    # This is `fields[index]` for each index. Every read of marks runs it, and `map` needs no Python loop.
-    return list(map(fields.__getitem__, range(len(fields))))
+    kinds = ((field, value_field(field).message_type) for field in message.fields)
+    return [(field, kind) for field, kind in kinds if kind is not None and class_rules(kind) is not None]
 
 
 def _read(message: Message, kind: type[M]) -> M | None:
-    chunks = [
-        field.data
-        for field in _unknown_fields(message)
-        if field.field_number == _MARKS and field.wire_type == _LENGTH_DELIMITED
-    ]
+    chunks: list[bytes] = []
+    for field in _unknown_fields(message):
+        if field.field_number == _MARKS and field.wire_type == _LENGTH_DELIMITED:
+            chunks.append(field.data)  # noqa: PERF401 - a comprehension costs a call, and most messages have one field
     try:
         return kind.FromString(b"".join(chunks)) if chunks else None
     except DecodeError:

@@ -137,6 +137,7 @@ def holds_sensitive(field: FieldDescriptor) -> bool:
     return False
 
 
+@lru_cache(maxsize=8192)
 def value_field(field: FieldDescriptor) -> FieldDescriptor:
     """Return the field that describes one value. For a map, that is the value field of its entries."""
     entry = field.message_type
