@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterable
+from functools import lru_cache
 from typing import Any
 
 from amends._definition.calls.methods import Method
@@ -23,9 +24,13 @@ def default_name(method: Method[..., Any, Any], recorded_methods: Iterable[str] 
     replay must still ask for the step `charge`. So the first of `recorded_methods` that is this step decides.
     """
     names = method.function_names
-    called = next((recorded for recorded in recorded_methods if recorded in names), method.full_name)
-    name = names.get(called) or re.split("[/:]", called)[-1]
-    return _with_suffix(snake_case(name), suffix)
+    called = next(filter(names.__contains__, recorded_methods), method.full_name)
+    return _step_name(names.get(called) or called, suffix)
+
+
+@lru_cache(maxsize=1_024)
+def _step_name(called: str, suffix: str) -> str:
+    return _with_suffix(snake_case(re.split("[/:]", called)[-1]), suffix)
 
 
 def numbered(name: str, taken: Container[str], last_number: int = 1) -> str:
