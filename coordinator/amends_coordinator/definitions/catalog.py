@@ -47,8 +47,7 @@ class Catalog:
 
     def compiled(self, stored: StoredDefinition) -> CompiledDefinition:
         """Return the compiled definition, or raise `DescriptorError` if the stored bytes are invalid."""
-        definition = self.find(stored.name, stored.version)
-        if definition is not None:
+        if (definition := self.find(stored.name, stored.version)) is not None:
             return definition
         # Only a miss takes the lock, so that cache hits on the event loop never wait for a large schema to compile.
         with self._compiling:

@@ -216,8 +216,10 @@ def _isolated_file_class() -> type[Message]:
 
 def message_class(descriptor: Descriptor) -> type[Message]:
     """Return a message's class, however long the chain of types in its fields is."""
-    with suppress(RecursionError):
+    try:
         return GetMessageClass(descriptor)
+    except RecursionError:
+        pass
     # protobuf recurses into every field type, and large schemas chain hundreds. It keeps the classes that it made
     # before the error, so asking for each type in turn completes the chain.
     for inner in reachable_types(descriptor):
