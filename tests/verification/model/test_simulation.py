@@ -37,6 +37,7 @@ def test_invariants_hold_under_every_fault(capsys):
     assert {"grant", "lost_grant", "lock_timeout"} <= kinds
     assert {"slow_handler", "wait_for_key"} <= kinds
     assert {"suspension", "stale_run", "run_crash", "run_error", "deferred_abort", "cancellation"} <= kinds
+    assert {"launch_answer_with_request", "launch_answer_after_delay"} <= kinds
 
 
 @pytest.mark.sampled(1)

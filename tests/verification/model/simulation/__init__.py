@@ -17,7 +17,7 @@ Four saga functions go on after a rejected pivot, wait for a signal, and sleep. 
 die, fail and outlive their successors' launches. Every run must see the same outcomes in the same order.
 Until its second pivot, a function also listens for a cancellation. That pivot must not begin once one is stored.
 Some functions end by rolling back past that pivot, and half of those have locks. Only the effects that a run has
-vouched for may stay.
+vouched for may stay. Two of the nodes delay the write of a launch's answer, as a node does that knows of no peer.
 
 Each seed then runs one scenario of `shared_limit.py`, in which the nodes compete for a participant's `concurrency`.
 In `total_limit.py` they then divide a step's and a service's `total_concurrency`, through pauses and outages.

@@ -97,6 +97,8 @@ class Simulation:
     async def _keep_running(self, name):
         while True:
             node = Node(self.world, f"{name}.{len(self.nodes)}")
+            if name != "n0":
+                node.overlook_peers()
             self.nodes.append(node)
             await node.exited.wait()
             await asyncio.sleep(self.random.uniform(0.5, LEASE_S))

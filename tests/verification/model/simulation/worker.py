@@ -43,12 +43,13 @@ class Run:
         """Ask for every step from the top, and return how the run ends."""
         world = self._world
         listeners = (Workload().listener,)
+        await asyncio.sleep(world.random.uniform(0, 0.75))  # The launch's answer may arrive first.
         saga = await self._submit(KeepAlive(self._driver))  # The reply stands for the history.
         for seen_count, step in enumerate(Workload().function_steps):
-            if world.chance(0.02):
+            if world.chance(0.04):
                 world.record("run_crash", self._name)
                 raise ProcessDiedError
-            if world.chance(0.03):
+            if world.chance(0.04):
                 world.record("run_error", self._name)
                 return RunError("FUNCTION_RAISED")
 

@@ -6,10 +6,12 @@ The checks cite docs/internals/invariants.md.
 import asyncio
 import random
 from collections import Counter
+from typing import NamedTuple
 
 from amends_coordinator.core.model.added_steps import LAUNCH
 from amends_coordinator.core.model.answer import AttemptResult, classify
 from amends_coordinator.core.model.states import Direction, Outcome
+from amends_coordinator.engine.execution.executor import LAUNCH_ANSWER_DELAY_US
 from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.timelines.stores import BarrierStore, Code, ReceivedCall, Result
 from tests.verification.model.simulation.scheduler import Process
@@ -19,6 +21,12 @@ from tests.verification.model.simulation.workload import CHARGE, DECLINED
 EPOCH_S = 1_800_000_000
 LATEST_REQUEST_S = 20
 TURNED_AWAY = AttemptResult(outcome=Outcome.NOT_SENT, status_code="RESOURCE_EXHAUSTED", full_limit="threads")
+
+
+class LaunchAnswer(NamedTuple):
+    attempt: int
+    node_time: int
+    loop_time_s: float
 
 
 class World:
@@ -31,6 +39,7 @@ class World:
         lost_writes: The (node id, saga id) pairs of writes whose reply was lost.
         turns: The oracle of the sagas with locks.
         on_launch: Begins a run of a saga function.
+        launch_answers: By saga, the answer to a launch that a node has received and the ledger still lacks.
         aborted: The functions that have stored an abort during their first pivot.
         cancelled: The functions whose cancellation was acknowledged before their second pivot began.
         returned: The functions that end by rolling back past their point of no return.
@@ -54,6 +63,7 @@ class World:
         self.violations = []
         self.turns = Turns(self)
         self.on_launch = None
+        self.launch_answers = {}
         self.aborted = set()
         self.cancelled = set()
         self.returned = set()
@@ -91,6 +101,7 @@ class World:
         self.turns.note_write(saga)
         if saga.function is not None:
             self._check_deferred_abort(saga)
+            self._record_launch_answer(saga)
         slots = Counter(slot.queue.method for slot in node.slots)
         in_flight = {(call.key, call.method, call.attempt) for call in saga.intents if call.in_flight}
         new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga_id, set()))
@@ -105,6 +116,27 @@ class World:
                 self.aborted.add(saga.id)
         elif saga.id in self.aborted:
             self.require(saga.failure is not None, f"S10: {saga.id} goes on after an abort and a rejected pivot")
+
+    def note_launch_answer(self, request, node_time):
+        launch = self.store.records[request.saga_id].stored.saga.intent(LAUNCH, Direction.ACTION)
+        if launch.in_flight and launch.attempt == request.attempt:
+            self.launch_answers[request.saga_id] = LaunchAnswer(request.attempt, node_time, self.time())
+
+    def _record_launch_answer(self, saga):
+        """Count how answers reach the ledger. A request that records one gives the attempt its own, later time."""
+        answer = self.launch_answers.get(saga.id)
+        launch = saga.intent(LAUNCH, Direction.ACTION)
+        if answer is None or (launch.in_flight and launch.attempt == answer.attempt):
+            return
+
+        del self.launch_answers[saga.id]
+        attempt = next((past for past in launch.attempts if past.number == answer.attempt), None)
+        if attempt is None or attempt.outcome is not Outcome.SUCCEEDED:
+            self.record("launch_answer_lost", saga.id)
+        elif attempt.end_time > answer.node_time:
+            self.record("launch_answer_with_request", saga.id)
+        elif (self.time() - answer.loop_time_s) * 1e6 >= LAUNCH_ANSWER_DELAY_US:
+            self.record("launch_answer_after_delay", saga.id)
 
     def check_attempts(self, saga):
         """Only a fault between an attempt's write and its call leaves an unsent attempt in the history."""

@@ -43,6 +43,11 @@ class UptimeTracker:
         self._left_times.update(dict.fromkeys(left, now))
         return bool(left)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether the last check found no other node."""
+        return len(self._members) <= 1
+
     def handover_time(self, node: NodeId) -> Instant | None:
         """Return since when a node is known to be gone, or None if it was still a member at the last check."""
         return None if node in self._members else self._left_times.get(node, self._joined_time)
