@@ -83,7 +83,7 @@ nav:
       - tutorial/fault-matrix.md
       - tutorial/saga-function.md
       - tutorial/separate-coordinator.md
-  - Write sagas:
+  - Sagas:
       - guides/saga-functions.md
       - guides/function-waits.md
       - guides/function-failures.md
@@ -96,6 +96,7 @@ nav:
       - guides/client-driven.md
       - guides/recipes.md
       - guides/schedules.md
+      - guides/changing-code.md
       - guides/testing.md
   - Services:
       - guides/barrier.md
@@ -125,7 +126,6 @@ nav:
       - guides/tracing.md
       - guides/backup-and-restore.md
       - guides/upgrades.md
-      - guides/changing-code.md
   - Concepts:
       - concepts/semantics.md
       - concepts/alternatives.md
