@@ -61,12 +61,12 @@ class EventFeed(LogTelemetry):
     def saga_written(self, before: Saga, decision: Decision) -> None:
         saga = decision.saga
         run = run_change(before, saga)
+        if run and run.has_begun:
+            self._waiting.get(saga.id, set()).discard(run.launch.key)
+            self._emit(FunctionChanged(saga_id=saga.id, change=f"run {run.attempt.number} launched"))
         if run and run.has_failed:
             error = f"{run.launch.last_error} [{run.attempt.reason}]"
             self._emit(FunctionChanged(saga_id=saga.id, change=f"run {run.attempt.number} failed", error=error))
-        elif run and run.has_begun:
-            self._waiting.get(saga.id, set()).discard(run.launch.key)
-            self._emit(FunctionChanged(saga_id=saga.id, change=f"run {run.attempt.number} launched"))
 
         if guards.may_defer_abort(before) and guards.pivot_is_open(saga) and not guards.may_defer_abort(saga):
             self._emit(FunctionChanged(saga_id=saga.id, change="abort pending until the pivot has an outcome"))
