@@ -76,25 +76,22 @@ markdown_extensions:
 nav:
   - Start:
       - index.md
-      - reading-lists.md
       - tutorial/first-saga.md
-      - tutorial/crash-recovery.md
-      - tutorial/database.md
-      - tutorial/fault-matrix.md
-      - tutorial/saga-function.md
+      - tutorial/steps.md
+      - tutorial/saga-functions.md
+      - tutorial/failures.md
+      - tutorial/application.md
+      - tutorial/testing.md
+      - tutorial/production.md
       - tutorial/separate-coordinator.md
   - Sagas:
-      - guides/saga-functions.md
       - guides/function-waits.md
       - guides/function-failures.md
       - guides/defining-sagas.md
-      - guides/retries.md
       - guides/long-steps.md
-      - guides/running-sagas.md
       - guides/child-sagas.md
       - guides/overlapping-sagas.md
       - guides/client-driven.md
-      - guides/recipes.md
       - guides/schedules.md
       - guides/changing-code.md
       - guides/testing.md
@@ -107,10 +104,8 @@ nav:
       - guides/existing-apis.md
       - guides/other-languages.md
       - guides/grpcurl.md
-      - guides/function-steps.md
   - Integrations:
-      - guides/embedded.md
-      - guides/web-frameworks.md
+      - guides/clients.md
       - guides/django.md
       - guides/kafka.md
       - guides/mysql.md

@@ -1,4 +1,4 @@
-"""Runs the guides on steps, load, HTTP steps and the barrier."""
+"""Runs the guides on load, HTTP steps and the barrier."""
 
 import json
 import shutil
@@ -69,61 +69,6 @@ tour = Saga("declared", input=Tour, output=Booking)
 tour.step("first", book(tour.input.first.city))
 last = tour.pivot("last", book(tour.input.last_city, nights=2))
 tour.output(Booking)(booking_id=last.response)
-"""
-
-USE_THE_SHOP = """
-from datetime import timedelta
-from sqlalchemy import text
-from amends import RunningSaga
-from amends.testing import Rehearsal, run
-from offers import buy, offers
-from shop import checkout, orders, sessions, stock, wallets
-from warehouse import Warehouse
-
-@orders.saga(timeout=timedelta(hours=1))
-async def delivery(saga: RunningSaga, sku: str) -> None:
-    await saga.pivot(Warehouse.restock(sku))
-
-async def main():
-    async with Rehearsal({"shop": [stock, wallets, orders, offers, Warehouse(sessions)]}) as rehearsal:
-        for call in (checkout("ann", "tea"), checkout("nobody", "tea"), delivery("tea")):
-            end = await rehearsal.run(call)
-            with sessions() as session:
-                print(type(end).__name__, session.scalar(text("SELECT free FROM stock")))
-        for code in ("HALF", "FREE"):
-            print((await rehearsal.run(buy("ann", "tea", code=code))).output)
-
-run(main)
-"""
-
-USE_THE_LABELS = """
-import logging, os, pathlib
-from datetime import timedelta
-from amends import RunningSaga
-from amends.testing import Rehearsal, run
-from shipping import shipping, write_label
-
-@shipping.saga(timeout=timedelta(hours=1))
-async def post(saga: RunningSaga, sku: str) -> None:
-    await saga.call(write_label("ann", "tea"))
-    await saga.call(write_label("ann", sku))
-
-async def main():
-    logging.disable()
-    folder = pathlib.Path("labels")
-    async with Rehearsal({"shop": [shipping]}) as rehearsal:
-        async def send(sku):
-            end = await rehearsal.run(post(sku))
-            print(getattr(end, "reason", "ok"), len(list(folder.glob("*.txt"))))
-
-        await send("cup")
-        os.environ["LABEL_FOLDER"] = "labels"
-        await send("cup")
-        folder.mkdir()
-        await send("piano")
-        await send("cup")
-
-run(main)
 """
 
 PROVIDER = """
@@ -277,30 +222,6 @@ def test_http_step_books_once_and_cancels_known_and_unknown_bookings(terminal, b
     reasons = ["SOLD_OUT", "SOLD_OUT", "SOLD_OUT"]
     assert terminal.run("python client.py").splitlines() == ["Rome", *reasons, "Compensated"]
     assert bookings == ["Oslo", "Rome"]
-
-
-@pytest.mark.exhaustive
-def test_shop_is_served_as_the_guide_shows(terminal):
-    terminal.follow(GUIDES / "function-steps.md")["python serve.py &"].stop()
-
-
-def test_shop_releases_a_declined_order_restocks_and_takes_coupons(terminal):
-    terminal.copy(GUIDES / "function-steps.md")
-    terminal.write("use.py", USE_THE_SHOP)
-    terminal.run("python shop.py")
-    assert terminal.run("python use.py").splitlines() == [
-        "Committed 39",
-        "Compensated 39",
-        "Committed 40",
-        "250",
-        "500",
-    ]
-
-
-def test_label_step_reports_each_kind_of_failure(terminal):
-    terminal.copy(GUIDES / "function-steps.md")
-    terminal.write("use.py", USE_THE_LABELS)
-    assert terminal.run("python use.py").splitlines() == ["UNIMPLEMENTED 0", "TIMED_OUT 0", "TOO_HEAVY 0", "ok 2"]
 
 
 def test_duplicate_call_spends_points_once(terminal):

@@ -43,12 +43,10 @@ from sales import Hold
 exec(pathlib.Path("theatre.py").read_text().partition("server = ")[0])
 service, call, effects = Theatre(), Hold(seat="A7"), seats.keys
 """
-SHIPPING = """
-import os, pathlib
-from shipping import shipping, write_label
-os.environ["LABEL_FOLDER"] = "labels"
-os.mkdir("labels")
-service, call, effects = shipping, write_label("ann", "tea"), lambda: list(pathlib.Path("labels").glob("*.txt"))
+MEALS = """
+import fake_api
+from partners import order_meal, partners
+service, call, effects = partners, order_meal("soup"), lambda: fake_api.values("dish")
 """
 HOSTING = """
 from hosting import create, databases, hosting
@@ -60,10 +58,10 @@ service, call, effects = hosting, create("shop"), databases.keys
     ("page", "setup"),
     [
         ("tutorial/separate-coordinator.md", THEATRE),
-        ("guides/function-steps.md", SHIPPING),
+        ("tutorial/steps.md", MEALS),
         ("guides/long-steps.md", HOSTING),
     ],
-    ids=["theatre", "shipping", "hosting"],
+    ids=["theatre", "meals", "hosting"],
 )
 @pytest.mark.invariant("S4")
 def test_duplicate_that_arrives_after_the_rollback_leaves_nothing(terminal, page, setup):

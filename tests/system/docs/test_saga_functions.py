@@ -1,28 +1,11 @@
-"""Runs the guide to saga functions, and the two forms on the manual's first page."""
+"""Runs the guides to a saga function's waits and failures, and changes the code of a waiting checkout."""
 
 import pytest
 
 from tests.support.docs.pages import DOCS
 
-GUIDE = DOCS / "guides" / "saga-functions.md"
 WAITS_GUIDE = DOCS / "guides" / "function-waits.md"
 FAILURES_GUIDE = DOCS / "guides" / "function-failures.md"
-
-TEST_UNPAID = """
-from test_checkout import ORDER, empty_shelf
-
-from amends.testing import Rehearsal, run
-
-
-def test_an_unpaid_order_rolls_back():
-    async def main():
-        async with empty_shelf() as shelf, Rehearsal(shelf.participants()) as rehearsal:
-            end = await rehearsal.run(ORDER)
-            assert end.reason == "UNPAID", rehearsal.timeline()
-            shelf.check(end)
-
-    run(main)
-"""
 
 TEST_APPROVALS = """
 import asyncio
@@ -192,25 +175,54 @@ async def main():
 run(main)
 """
 
-RUN_BOTH_FORMS = """
-from amends import embedded_sync
-from store import store
-from two_ways import Order, declared, function
+CHECKOUT = """
+import asyncio
+from datetime import timedelta
 
-with embedded_sync("sqlite:///sagas.db", services=[store]) as client:
-    for order in (function, lambda sku: declared(Order(sku))):
-        client.run(order("tea"))
-        print(client.run(order("unicorn")).reason)
+from amends import Rejected, RunningSaga, Service, Signal, StepRejected
+from store import charge, mail, reserve
+
+orders = Service("demo.Orders")
+new_card = Signal("new_card", str)
+
+
+@orders.saga(timeout=timedelta(days=7), signals=[new_card])
+async def checkout(saga: RunningSaga, skus: list[str], card: str) -> str:
+    await saga.on_compensated(mail("Sorry, your order failed."))
+
+    reservations = [saga.call(reserve(sku)) for sku in skus]
+    prices = await asyncio.gather(*reservations)
+
+    receipt = await pay(saga, card, sum(prices))
+    await saga.retriable(mail(receipt))
+    return receipt
+
+
+async def pay(saga: RunningSaga, card: str, cents: int) -> str:
+    for attempt in range(3):
+        if attempt > 0:
+            event = await saga.receive(new_card, timeout=timedelta(days=3))
+            if event is not None:
+                card = event.value
+
+        try:
+            return await saga.pivot(charge(card, cents))
+        except StepRejected as rejected:
+            saga.logger.info("not paid: %s", rejected.reason)
+
+    raise Rejected("three payments failed", reason="UNPAID")
 """
 
-RUN_BLOCKING = """
+PLACE_ORDER = """
+from checkout import checkout, new_card, orders
+
 from amends import embedded_sync
-from blocking import buy_one, orders
 from store import store
 
 with embedded_sync("sqlite:///sagas.db", services=[store, orders], name="store") as client:
-    print(client.run(buy_one("tea", "visa")).output)
-    print(client.run(buy_one("tea", "expired")).reason)
+    handle = client.start(checkout(["tea", "cup"], "expired"), saga_id="order-1")
+    handle.signal(new_card, "visa", event_id="event-1")
+    print(type(handle.wait()).__name__)
 """
 
 LEAVE_WAITING = """
@@ -232,39 +244,25 @@ checkout_v2.lock("card", checkout_v2.input.card)
 """
 
 
-def test_both_forms_have_the_same_effects(terminal):
-    terminal.copy(GUIDE, DOCS / "index.md")
-    terminal.write("both.py", RUN_BOTH_FORMS)
-    assert terminal.run("python both.py") == "paid 500\nSOLD_OUT\n" * 2
-
-
-def test_blocking_function_commits_and_rolls_back(terminal):
-    terminal.copy(GUIDE)
-    terminal.write("use.py", RUN_BLOCKING)
-    assert terminal.run("python use.py") == "paid 500\nDECLINED\n"
-
-
-@pytest.mark.parametrize("selection", ["unpaid or abort", pytest.param("", marks=pytest.mark.exhaustive, id="all")])
-def test_guide_and_its_tests(terminal, selection):
-    terminal.follow(GUIDE)
-    terminal.write("test_unpaid.py", TEST_UNPAID)
-
-    assert " passed" in terminal.run(f"python -m pytest test_unpaid.py test_checkout.py -k '{selection}'")
+def write_checkout(terminal):
+    terminal.copy(FAILURES_GUIDE)
+    terminal.write("checkout.py", CHECKOUT)
+    terminal.write("place_order.py", PLACE_ORDER)
 
 
 def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
-    terminal.copy(GUIDE, WAITS_GUIDE, FAILURES_GUIDE)
+    terminal.copy(WAITS_GUIDE, FAILURES_GUIDE)
     terminal.write("test_approvals.py", TEST_APPROVALS)
     terminal.write("test_rentals.py", TEST_RENTALS)
     terminal.write("test_invoices.py", TEST_INVOICES)
     terminal.write("test_savepoints.py", TEST_SAVEPOINTS)
     terminal.write("test_late_failures.py", TEST_LATE_FAILURES)
 
-    assert "5 passed" in terminal.run("python -m pytest --ignore test_checkout.py")
+    assert "5 passed" in terminal.run("python -m pytest")
 
 
 def test_polling_inside_one_step_lasts_for_days(terminal):
-    terminal.copy(GUIDE, WAITS_GUIDE)
+    terminal.copy(WAITS_GUIDE, FAILURES_GUIDE)
     code = (terminal.folder / "backorders.py").read_text("utf-8")
     terminal.write("backorders.py", code.replace("minutes=1", "hours=1"))  # Each poll costs processor time.
     terminal.write("poll.py", POLL_FOR_DAYS)
@@ -277,8 +275,7 @@ def test_polling_inside_one_step_lasts_for_days(terminal):
 @pytest.mark.expects_warning("changed-locks")
 def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
     check = "amends check checkout.py store.py --against sqlite:///sagas.db"
-    assert check in GUIDE.read_text("utf-8")
-    terminal.copy(GUIDE)
+    write_checkout(terminal)
     terminal.write("leave.py", LEAVE_WAITING)
     terminal.run("python leave.py")
     original = (terminal.folder / "checkout.py").read_text("utf-8")
@@ -294,7 +291,7 @@ def test_check_finds_a_renamed_step_and_accepts_a_successor(terminal):
 
 
 def test_a_saga_that_ran_a_breaking_edit_continues_in_the_successor(terminal):
-    terminal.copy(GUIDE)
+    write_checkout(terminal)
     original = (terminal.folder / "checkout.py").read_text("utf-8")
     edited = original.replace("call(reserve", 'call("hold", reserve')
     terminal.write("checkout.py", edited)

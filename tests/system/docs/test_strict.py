@@ -9,11 +9,10 @@ from tests.support.docs.pages import CHECKOUT, DOCS, README, TUTORIAL, named_fil
 
 GUIDES = DOCS / "guides"
 NEEDS = {
-    "saga-function.md": [DOCS / "tutorial" / "database.md"],
+    "saga-functions.md": [DOCS / "tutorial" / "steps.md"],
+    "failures.md": [DOCS / "tutorial" / "steps.md"],
     "grpcurl.md": [TUTORIAL],
-    "retries.md": [GUIDES / "saga-functions.md"],
-    "function-failures.md": [GUIDES / "saga-functions.md"],
-    "function-waits.md": [GUIDES / "saga-functions.md"],
+    "function-waits.md": [GUIDES / "function-failures.md"],
 }
 # In a program that imports amends.http, every service gets the notices about its declarations.
 SEPARATE_PROGRAMS = {"http.md": ["tour.py", "payments.py"]}

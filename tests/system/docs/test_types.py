@@ -17,14 +17,14 @@ def test_examples_type_check(terminal):
     terminal.copy(*guides("defining-sagas"))
     terminal.run("mypy --strict holiday.py tour.py")
 
-    terminal.copy(*guides("saga-functions", "function-waits", "function-failures", "schedules"), DOCS / "index.md")
-    terminal.run("mypy --strict place_order.py two_ways.py reports.py subscription.py approvals.py rentals.py")
-    terminal.run("mypy --strict invoices.py backorders.py car_rental.py late_failures.py blocking.py")
+    terminal.copy(*guides("function-waits", "function-failures", "schedules"))
+    terminal.run("mypy --strict reports.py subscription.py approvals.py rentals.py")
+    terminal.run("mypy --strict invoices.py backorders.py car_rental.py late_failures.py")
 
-    terminal.copy(*guides("retries", "running-sagas", "recipes"))
-    terminal.run("mypy --strict payment.py buy*.py worker.py cancel_order.py progress.py try_again.py")
+    path = ("first-saga", "steps", "saga-functions", "failures", "application")
+    terminal.copy(*(DOCS / "tutorial" / f"{name}.md" for name in path), *guides("clients"))
+    terminal.run("mypy --strict first_sale.py buy.py counter.py blocking.py evening.py app.py worker.py try_again.py")
 
     terminal.copy(README, TUTORIAL, *guides("participants", "remote-participants"))
     terminal.run("amends generate tickets.proto && amends generate --handlers plain seats.proto")
-    terminal.copy(*guides("embedded"))
-    terminal.run("mypy --strict trips.py seats.py seating.py remote.py theatre.py buy.py example.py")
+    terminal.run("mypy --strict seats.py seating.py remote.py theatre.py buy.py example.py")

@@ -124,7 +124,8 @@ def test_fault_matrix_finds_a_webhook_that_drops_an_event(terminal):
 
 
 def test_recipe_quotes_the_webhook():
-    assert blocks(DOCS / "guides" / "recipes.md", "python")[-1] in (WALLET / "app.py").read_text("utf-8")
+    (quoted,) = (code for code in blocks(DOCS / "guides" / "function-waits.md", "python") if "event.reference" in code)
+    assert quoted in (WALLET / "app.py").read_text("utf-8")
 
 
 def test_audit_finds_an_overdraft_and_a_wrong_balance():
