@@ -21,7 +21,6 @@ from amends._protocol import headers
 from amends._steps import arguments, wire
 from amends._steps.errors.exception_chains import exception_chain
 from amends._steps.errors.exception_summaries import (
-    SDK_FOLDER,
     details_text,
     dev_summary,
     origin_text,
@@ -137,8 +136,7 @@ def log_exception(write: Callable[..., None], text: str, error: BaseException, p
 def _origin(error: BaseException) -> tuple[object, ...]:
     """Return an exception's type and the places in it and its causes, without messages, which often hold ids."""
     chain = exception_chain(error)
-    stack = (place for link in chain for place in places_in(link))
-    places = [place for place in stack if SDK_FOLDER not in place.filename]
+    places = [place for link in chain for place in places_in(link)]
 
     # A process pool sends its worker's traceback as the message of a cause.
     lines = (line for cause in chain[1:] for line in exception_message(cause).splitlines())

@@ -42,9 +42,12 @@ class Place(NamedTuple):
 
 
 def places_in(error: BaseException) -> list[Place]:
-    """Return the traceback, outermost first. `traceback.extract_tb` would also read each source file from the disk."""
-    frames = traceback.walk_tb(error.__traceback__)
-    return [Place(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in frames]
+    """Return the traceback without the SDK's lines, outermost first. `traceback.extract_tb` would read each file."""
+    return [
+        Place(frame.f_code.co_filename, line, frame.f_code.co_name)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if not frame.f_code.co_filename.startswith(SDK_FOLDER)
+    ]
 
 
 def origin_text(error: BaseException) -> str:
@@ -122,7 +125,7 @@ def _frames(error: BaseException) -> list[Place]:
         installed = INSTALLED_PACKAGE.match(frame.filename)
         is_standard = not installed and frame.filename.startswith(_STANDARD_LIBRARY)
         # Generated and compiled code, such as a dataclass's `__init__` or asyncpg's protocol, has no Python file.
-        if frame.filename.endswith(".py") and not is_standard and not frame.filename.startswith(SDK_FOLDER):
+        if frame.filename.endswith(".py") and not is_standard:
             by_package.setdefault(installed[0] if installed else "", []).append(frame)
 
     # If the application is installed like its libraries, it is the package that the SDK has called.

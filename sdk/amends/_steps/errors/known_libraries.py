@@ -11,12 +11,13 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from http import HTTPStatus
 from operator import attrgetter
 from typing import Any
 
 from amends._network.tracing import exception_message
-from amends._process.optional_classes import is_any_of
+from amends._process.optional_classes import imported_classes
 from amends._steps.errors import mongodb_errors
 
 INSTALLED_PACKAGE = re.compile(r".*(site|dist)-packages[/\\][^/\\]+")
@@ -198,7 +199,13 @@ def http_status(error: BaseException) -> int:
 
 
 def _rule_for(error: BaseException) -> _Rule:
+    return _rule_of_class(type(error), len(sys.modules))
+
+
+@lru_cache(maxsize=256)
+def _rule_of_class(kind: type[BaseException], _module_count: int) -> _Rule:
+    """The table sees only imported modules, so their count is part of the cache's key."""
     for path, rule in _RULES.items():
-        if is_any_of(error, path) and (rule.covers_subclasses or path.endswith(f".{type(error).__name__}")):
+        if issubclass(kind, imported_classes(path)) and (rule.covers_subclasses or path.endswith(f".{kind.__name__}")):
             return rule
     return _REFUSED
