@@ -83,7 +83,10 @@ async def questions(count: int) -> Figures:
 
 
 async def replayed_waits(count: int) -> Figures:
-    """Compare the CPU time of a function that has `count` long waits with that of one that has a tenth as many."""
+    """Compare the CPU time of a function that has `count` long waits with that of one that has a tenth as many.
+
+    The signals follow each other within `KEEP_S`, so the node finds most of the saga's rows in its cache.
+    """
     node_s: dict[int, float] = {}
     own_s: dict[int, float] = {}  # of the worker and the client
     async with started(functions.CASES[0], MEMORY_CAP_BYTES) as trial:
