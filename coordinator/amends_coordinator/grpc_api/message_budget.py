@@ -109,7 +109,7 @@ class RequestBudget:
         loop = asyncio.get_running_loop()
         arrival_s = loop.time()
         _arrival_s.set(arrival_s)
-        if any(key == headers.SMALL_REQUEST for key, _ in context.invocation_metadata() or ()):
+        if headers.SMALL_REQUEST in dict(iter(context.invocation_metadata() or ())):
             return await context.read()
 
         peer = context.peer()

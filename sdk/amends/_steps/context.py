@@ -222,8 +222,12 @@ class StepContext:
     __slots__ = (
         "_attempt",
         "_direction",
+        "_key",
         "_kind",
+        "_ledger",
         "_metadata",
+        "_saga_id",
+        "_step",
         "_step_time",
         "_target",
         "ledger_key",
@@ -235,13 +239,17 @@ class StepContext:
     def __init__(self, said: Mapping[str, str | bytes], remaining: Callable[[], float | None]) -> None:
         """Validate the metadata before the handler runs. Use `from_metadata` instead of calling this directly."""
         required = _required_values(said)
-        _, key, _, ledger, _, kind, direction, attempt = required
+        saga_id, key, _, ledger, step, kind, direction, attempt = required
         try:
             "".join(required)  # the cheapest check that all are text
         except TypeError:
             raise KeyError(_first_binary(said)) from None
 
         self._metadata = said
+        self._saga_id = SagaId(saga_id)
+        self._step = StepName(step)
+        self._key = IdempotencyKey(key)
+        self._ledger = ledger
         self.remaining = remaining
         self.state = CallState()
         self._attempt = int(attempt)
@@ -294,17 +302,17 @@ class StepContext:
     @property
     def saga_id(self) -> SagaId:
         """The saga's id."""
-        return SagaId(_header(self._metadata, SAGA_ID))
+        return self._saga_id
 
     @property
     def step(self) -> StepName:
         """The step's name."""
-        return StepName(_header(self._metadata, STEP))
+        return self._step
 
     @property
     def key(self) -> IdempotencyKey:
         """The idempotency key of every attempt. It lacks the ledger's name, so give other systems `key_uuid`."""
-        return IdempotencyKey(_header(self._metadata, KEY))
+        return self._key
 
     @property
     def key_uuid(self) -> str:
@@ -314,7 +322,7 @@ class StepContext:
     @property
     def ledger(self) -> str:
         """The name of the coordinator's ledger; keys are unique within it."""
-        return _header(self._metadata, LEDGER)
+        return self._ledger
 
     @property
     def action_key(self) -> IdempotencyKey | None:

@@ -50,6 +50,7 @@ class Session:
         self.saga_id = request.saga_id
         self._open_request = request
         self._driver = driver
+        self._is_traced = not driver  # The coordinator puts a run's steps under the saga's span itself.
         self._outage_limit_s = transport.timeouts.unavailable_s
         self._heartbeat: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._detached: set[asyncio.Task[Any]] = set()
@@ -134,6 +135,7 @@ class Session:
         if hasattr(request, "driver"):
             request.driver = self._driver
 
+        trace = trace_headers() if self._is_traced else None
         limit_s = self._outage_limit_s
         is_long_poll = rpc is cast("object", self.rpcs.ExecuteStep)
         while True:
@@ -148,9 +150,7 @@ class Session:
                 timeout_s += request.wait_timeout.seconds
 
             try:
-                call = transport.call_once(
-                    rpc, request, doing=doing, timeout_s=timeout_s, trace=trace_headers(), driven=attempt
-                )
+                call = transport.call_once(rpc, request, doing=doing, timeout_s=timeout_s, trace=trace, driven=attempt)
                 return await call, attempt.sent_s
             except CoordinatorUnavailableError as error:
                 outage = outage or Outage(transport.notices, transport.spare_count)
