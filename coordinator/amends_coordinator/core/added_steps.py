@@ -218,27 +218,10 @@ def idle_due_time(draft: Draft) -> Instant | None:
 
 
 def _idle_deadline(draft: Draft) -> Instant | None:
-    if not guards.needs_driver(draft.saga):
+    if (draft.index.timers.lists and _suspends_idle_timeout(draft)) or not guards.needs_driver(draft.saga):
         return None
-    calls_suspend_timeout = True
-    if isinstance(draft.plan, FunctionPlan):
-        launch = draft.intent(LAUNCH, ACTION)
-        if launch is None or not has_live_run(draft.saga, launch):
-            return None
-        # A pending call normally suspends the idle timeout. Once a function has begun a wait, only its launch does.
-        # Suppose that the worker dies during a slow call, and a signal then arrives. If the timeout were suspended, no
-        # new run would act on that signal until the call had ended.
-        calls_suspend_timeout = not draft.plan.has_waits or launch.state is IntentState.PENDING
-
-    timers = draft.index.timers.lists
-    if timers and calls_suspend_timeout:
-        calls = draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))
-        # A long step never suspends a function's idle timeout. If the run died, the function's other tasks would stand
-        # still until that step had ended.
-        if draft.plan.is_function:
-            calls = (call for call in calls if not draft.plan.by_name[call.step].action.heartbeat_us)
-        if guards.driver_awaits_call(calls):
-            return None
+    if draft.plan.is_function and not has_live_run(draft.saga, draft.intent(LAUNCH, ACTION)):
+        return None
 
     session = session_of(draft)
     uptime = draft.at.ledger_uptime
@@ -248,3 +231,19 @@ def _idle_deadline(draft: Draft) -> Instant | None:
         # would only add a replay to the load, so the timeout counts from when the node was last busy.
         since = Instant(max(since, min(uptime.busy_time, since + MAX_BUSY_EXTENSION_US)))
     return Instant(since + session.idle_timeout_us)
+
+
+def _suspends_idle_timeout(draft: Draft) -> bool:
+    """Whether a call is pending for which the driver may be waiting."""
+    plan = draft.plan
+    timers = draft.index.timers.lists
+    calls = draft.rows(timers.get(DEADLINE, ()), timers.get(RETRY, ()))
+    if not isinstance(plan, FunctionPlan):
+        return guards.driver_awaits_call(calls)
+
+    # Once a function has begun a wait, only its launch suspends the timeout. Suppose that the worker dies during a slow
+    # call, and a signal then arrives. No new run would otherwise act on that signal until the call had ended.
+    if plan.has_waits and (launch := draft.intent(LAUNCH, ACTION)) and launch.state is not IntentState.PENDING:
+        return False
+    # A long step never does. If the run died, the function's other tasks would stand still until that step had ended.
+    return guards.driver_awaits_call(call for call in calls if not plan.by_name[call.step].action.heartbeat_us)
