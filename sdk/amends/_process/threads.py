@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import os
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import suppress
@@ -59,7 +60,7 @@ class ThreadPool(ThreadPoolExecutor):
         self._prefix = thread_name_prefix
         self._unfinished = unfinished
         self._jobs: _Jobs = SimpleQueue()
-        self._idle = threading.Semaphore(0)
+        self._idle = deque[None]()  # one entry per idle thread, because `append` and `pop` need no lock
         self._lock = threading.Lock()
         self._closed = False
         self._workers: list[threading.Thread] = []
@@ -74,7 +75,9 @@ class ThreadPool(ThreadPoolExecutor):
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
 
-            if not self._idle.acquire(blocking=False) and len(self._workers) < self._limit:
+            if self._idle:
+                self._idle.pop()
+            elif len(self._workers) < self._limit:
                 name = f"{self._prefix}_{len(self._workers)}"
                 worker = self._thread_class(target=_worker, args=(self._jobs, self._idle), name=name, daemon=True)
                 worker.start()  # If this fails, the job must not be queued.
@@ -107,12 +110,12 @@ def abandon(unfinished: set[Future[Any]]) -> None:
                 future.set_exception(CancelledError())
 
 
-def _worker(jobs: _Jobs, idle: threading.Semaphore) -> None:
+def _worker(jobs: _Jobs, idle: deque[None]) -> None:
     while (job := jobs.get()) is not None:
         with suppress(InvalidStateError):  # The job was abandoned.
             _run(*job)
         del job  # An idle thread must not keep its last job's arguments and result alive.
-        idle.release()
+        idle.append(None)
     jobs.put(None)  # for the next thread
 
 

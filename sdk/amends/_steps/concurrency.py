@@ -249,12 +249,11 @@ class HandlerThreads:
         except RuntimeError:  # closed
             work.close()
             raise
-        ended = asyncio.wrap_future(submitted)
         if pool is self._pool:
             self._free_count -= 1
 
         try:
-            return await asyncio.shield(ended)
+            return await asyncio.wrap_future(submitted)
         except asyncio.CancelledError:
             if submitted.cancel():
                 work.close()
@@ -262,6 +261,7 @@ class HandlerThreads:
 
             # Python cannot stop a thread, so the caller must wait for work that has started.
             abandoned()
+            ended = asyncio.wrap_future(submitted)
             await wait_uninterrupted(ended)
             if not ended.cancelled():
                 ended.exception()  # avoids "exception was never retrieved"
