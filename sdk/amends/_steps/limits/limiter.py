@@ -60,7 +60,8 @@ MAX_SAGA_WAITS = 1_000
 MAX_SPARE_THREADS = 8
 """A method leaves at most this many threads free, however large the pool is."""
 WARN_AFTER_S = 1.0
-"""A method is reported if spare room still keeps its calls out after this long. A short burst needs no warning."""
+"""A method is reported if spare room still keeps its calls out after this long, and it was never idle meanwhile. Short
+bursts need no warning."""
 
 
 class LimitReachedError(Exception):
@@ -121,7 +122,7 @@ class _Usage:
         if self.warn_at_s is None:
             self.warn_at_s = now_s + WARN_AFTER_S
         elif now_s >= self.warn_at_s:
-            self.warn_at_s = math.inf
+            self.warn_at_s = None
             pool = self.pool.limit
             emit(CALLS_QUEUED(self.limit.name, active=self.active, pool=pool.name, size=pool.concurrency))
 
@@ -221,6 +222,8 @@ class Limiter:
             permit.is_held = False
             for usage in permit.usages:
                 usage.running -= 1
+                if usage.running == 0:
+                    usage.warn_at_s = None
             if permit.step is not None:
                 _keep_for_rollback(permit, permit.step)
             if permit.saga_waits:  # a task that the handler left behind
@@ -274,15 +277,20 @@ class Limiter:
 
     async def _wait(self, permit: Permit, key: tuple[bool, str], timeout_s: float | None) -> None:
         queue = self._queues.setdefault(key, OrderedDict())
-        started = queue[permit] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        started = queue[permit] = loop.create_future()
         self._serve()
+
+        timer = None if timeout_s is None else loop.call_later(timeout_s, _end_wait, started)
         try:
-            await asyncio.wait([started], timeout=timeout_s)
+            await started
         except asyncio.CancelledError:
             if permit.is_held:
                 self.release(permit)
             raise
         finally:
+            if timer is not None:
+                timer.cancel()
             queue.pop(permit, None)
             if not queue and self._queues.get(key) is queue:
                 del self._queues[key]
@@ -296,7 +304,7 @@ class Limiter:
             first_queue = queues[0]
             permit = next(iter(first_queue))
             if (reached := self._take(permit)) is None:
-                first_queue.pop(permit).set_result(None)
+                _end_wait(first_queue.pop(permit))
             elif not reached.is_full:
                 wake_s = min(wake_s, max(reached.next_start_s, reached.kept_until_s(permit)))
             if reached is not None or not first_queue:
@@ -305,6 +313,11 @@ class Limiter:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None if wake_s == math.inf else asyncio.get_running_loop().call_at(wake_s, self._serve)
+
+
+def _end_wait(started: asyncio.Future[None]) -> None:
+    if not started.done():
+        started.set_result(None)
 
 
 def _now_s(permit: Permit) -> float:
@@ -318,6 +331,9 @@ def _keep_for_rollback(permit: Permit, step: StepContext) -> None:
     would starve that queue.
     """
     reports = step.state.reports
+    if reports is None and step.direction is Direction.ACTION:
+        return
+
     has_given_up = reports is not None and (reports.has_raised or reports.has_refused)
     was_long = reports is not None and reports.heartbeat_s > 0 and reports.worked_s >= KEEP_S
 

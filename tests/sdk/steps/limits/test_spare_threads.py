@@ -138,3 +138,17 @@ def test_calls_that_keep_queueing_beside_spare_room_get_one_warning(queued_s, ex
             limiter.acquire_capacity(CHARGE, STEP, 4)
 
     assert caplog.text.count("set concurrency= on the step") == expected
+
+
+def test_separate_bursts_get_no_warning(monkeypatch, caplog):
+    limiter = Limiter(None)
+
+    for now_s in (0, 10 * WARN_AFTER_S):
+        monkeypatch.setattr(limiter_module, "_now_s", lambda _, now_s=now_s: now_s)
+        permits = [limiter.acquire_capacity(CHARGE, STEP, 4) for _ in range(3)]
+        with pytest.raises(LimitReachedError):
+            limiter.acquire_capacity(CHARGE, STEP, 4)
+        for permit in permits:
+            limiter.release(permit)
+
+    assert "calls-queued" not in caplog.text
