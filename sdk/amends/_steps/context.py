@@ -144,6 +144,8 @@ class CallState:
     is_read: bool = False  # the handler has called `current_step`, so it may know its action's key
     barrier: OpenBarrier | SyncOpenBarrier | None = None
     barrier_start_s: float | None = None  # by `time.monotonic`
+    has_watchdog: bool = False  # A rehearsal's calls have none.
+    cancel_claim: Callable[[], None] | None = None  # The watchdog calls it after the deadline.
     after_barrier: Callable[[], None] | None = None  # runs in the handler's task or thread, once the barrier has ended
     served: ServedCall | None = None  # None if a test calls the handler directly
     stored_action: StoredAction | None = None

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from amends._steps.open_barriers import ActionReader
+from amends._steps.refusals import NotInStep
 from amends._storage.barrier.errors import BarrierUseError, UnsupportedDatabaseError
 from amends._storage.barrier.life_cycle import AsyncBlock, SyncBlock, current_block
 from amends.barrier.databases import AsyncSessionStore, SessionStore, database_of
@@ -51,7 +52,7 @@ def check_declared(sessions: Callable[[], Any]) -> None:
         database_of(new_session(sessions))
     except UnsupportedDatabaseError:
         raise
-    except BarrierUseError:  # The sessions may get their engine later, or choose it for each call.
+    except (BarrierUseError, NotInStep):  # The sessions may get their engine later, or choose it for each call.
         return
 
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from amends._steps.context import current_step
 from amends._steps.refusals import NotInStep
@@ -19,6 +19,8 @@ def is_async(sessions: object, error: type[Exception] = BarrierUseError) -> bool
     """Return whether a factory makes async sessions. Raises `error` if it is not a session factory."""
     if isinstance(sessions, async_sessionmaker | async_scoped_session):
         return True
+    if type(sessions) is sessionmaker and issubclass(sessions.class_, Session):  # A subclass may make anything.
+        return False
     return isinstance(new_session(sessions, error), AsyncSession)  # covers sessionmaker(class_=AsyncSession)
 
 

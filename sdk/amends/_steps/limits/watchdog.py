@@ -1,4 +1,4 @@
-"""Logs the handlers that are still running after their deadline.
+"""Logs the handlers that are still running after their deadline, and cancels their waits for the barrier's table.
 
 A thread does the checking, because a sync server has no event loop, and a hung handler may be blocking the loop. The
 first call starts that thread, and it ends when no call runs. A call therefore needs no timer of its own.
@@ -35,6 +35,7 @@ class Watchdog:
     def begin(self, call: Call, step: StepContext) -> None:
         """Watch a handler until `end`."""
         self._calls[call] = step, time.monotonic()
+        step.state.has_watchdog = self._is_enabled
         if self._is_enabled and self._has_thread.acquire(blocking=False):
             try:
                 threading.Thread(target=self._watch, name="amends-watchdog", daemon=True).start()
@@ -59,6 +60,8 @@ class Watchdog:
     def _check(self) -> None:
         for call, (step, start_s) in self._calls.copy().items():
             running_s = time.monotonic() - start_s
+            if running_s >= call.timeout_s and step.state.cancel_claim is not None:
+                step.state.cancel_claim()
             if running_s >= call.timeout_s + GRACE_S and step.time_remaining() is not None:
                 self.end(call)
                 _warn(call, step, running_s)

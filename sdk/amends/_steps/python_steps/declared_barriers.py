@@ -60,11 +60,14 @@ class DeclaredBarrier:
         # This stays None if `database` cannot be examined before the first call. A plain function that makes sessions
         # may not work yet, and a session factory or a Django router may read the current step.
         self._is_async: bool | None = None
+        self._fixed_reader: ActionReader | None = None  # Django's is never fixed, because a router chooses per call.
         if inspect.isroutine(database):
             import_module("amends.barrier")  # It adds listeners to SQLAlchemy, which is unsafe once calls run.
         else:
             with suppress(NotInStep):
-                self._is_async = not self._reader(threaded=True).threaded
+                reader = self._reader(threaded=True)
+                self._is_async = not reader.threaded
+                self._fixed_reader = None if isinstance(database, BarrierDatabase) else reader
 
     def _adapter(self) -> ModuleType:
         """Import the Django or SQLAlchemy adapter by name, because each needs an extra and imports this package."""
@@ -94,7 +97,7 @@ class DeclaredBarrier:
     ) -> Any:
         if (step := served_step()) is not None:
             step.state.is_covered = is_covered
-            step.state.action_reader = self._reader(threaded=threaded)
+            step.state.action_reader = self._fixed_reader or self._reader(threaded=threaded)
         return await behaviour(request, context)
 
     def in_transaction(self, step: FunctionStep[Any, Any], function: Callable[..., Any]) -> Callable[..., Any]:

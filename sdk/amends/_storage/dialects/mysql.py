@@ -181,7 +181,7 @@ class Mysql(Dialect):
             if len(text) > length or not text.isascii() or text.endswith(" "):
                 raise error(f"MySQL cannot store {text!r:.200}: use at most {length} ASCII characters, and no spaces")
 
-    def claim(self, execute: Execute, row: Values, idle_limit_s: float | None) -> bool:
+    def claim(self, execute: Execute, row: Values, idle_limit_s: float | None, lock_limit_s: float | None) -> bool:
         """`INSERT IGNORE` would take a shared lock, and two waiting copies would deadlock when they update the row.
 
         The row count is 1 either way, so the insert id reports an existing row. That row must not change. A snapshot
