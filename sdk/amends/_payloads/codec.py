@@ -497,9 +497,16 @@ class Codec:
 
         values = self.kind.values(instance)
         message, marks = self.encode_fields(values)
+        if not self._is_plain:
+            self._mark_construction(instance, values, message, marks)
+        if self.kind.form != UNION or marks.values:
+            add_marks(message, marks)
+        return message
 
-        defaults = {*self.kind.default_fields(instance), *self._likely_defaults(values)}
-        marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
+    def _mark_construction(self, instance: object, values: Values, message: Message, marks: PayloadMarks) -> None:
+        """Record which fields took their default, which validators have run, and the attributes that those set."""
+        if defaults := {*self.kind.default_fields(instance), *self._likely_defaults(values)}:
+            marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
         marks.MergeFrom(self._validated_marks)
 
         if attributes := self.kind.attributes(instance):
@@ -508,10 +515,6 @@ class Codec:
             marks.values.extend(attribute_marks(attributes) if marks.attributes else ())
         if marks.sets_attributes:
             self._require_repeatable(message, marks, next(iter(attributes)))
-
-        if self.kind.form != UNION or marks.values:
-            add_marks(message, marks)
-        return message
 
     def encode(self, instance: object) -> Message:
         """Encode a whole payload, or raise `WrongMessageError`."""
@@ -551,6 +554,8 @@ class Codec:
             marks.null_fields.append(self._numbers[name])
         elif self.fields[name].container and not encoded:
             marks.empty_fields.append(self._numbers[name])
+        elif name in self._scalars and not isinstance(encoded, Message):
+            setattr(message, name, encoded)
         else:
             message.MergeFrom(self.message(**{name: encoded}))
 

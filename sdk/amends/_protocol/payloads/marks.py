@@ -88,8 +88,13 @@ def _as_field(marks: PayloadMarks | MarksTable) -> bytes:
 
 def set_marks(message: Message, marks: PayloadMarks | None) -> None:
     """Replace or remove a message's own marks."""
+    chunks = [] if marks is None else [marks.SerializeToString()]
+    if chunks and [(field.field_number, field.data) for field in _unknown_fields(message)] == [(_MARKS, *chunks)]:
+        return
+
+    # Protobuf cannot remove a single unknown field, so this copies the whole message twice.
     carrier = MarkedPayload.FromString(message.SerializePartialToString())
-    carrier.marks[:] = [] if marks is None else [marks.SerializeToString()]
+    carrier.marks[:] = chunks
     message.ParseFromString(carrier.SerializeToString())
 
 
@@ -122,7 +127,7 @@ def has_sdk_fields(data: bytes) -> bool:
 
 def python_messages(message: Any, path: tuple[int, ...] = ()) -> Iterator[tuple[tuple[int, ...], Any]]:
     """Yield each derived message with the field numbers that lead to it, outermost first."""
-    is_derived, fields = _layout(message.DESCRIPTOR)
+    is_derived, fields, _ = _layout(message.DESCRIPTOR)
     if is_derived:
         yield path, message
 
@@ -149,11 +154,19 @@ def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
 def detach(message: Message, *, removes: bool = True) -> MarksTable:
     """Return all marks of a message, and by default remove them."""
     by_path: dict[tuple[int, ...], list[PayloadMarks | None]] = defaultdict(list)
+    has_only_marks = _layout(message.DESCRIPTOR).is_derived
     for path, inner in python_messages(message):
         marks = marks_of(inner)
         by_path[path].append(marks)
-        if removes and marks is not None:
-            set_marks(inner, None)
+        if len(UnknownFieldSet(inner)) > bool(marks) or _layout(inner.DESCRIPTOR).holds_other_messages:
+            has_only_marks = False
+
+    if removes and has_only_marks:
+        message.DiscardUnknownFields()
+    elif removes:  # The fields of a newer class must stay.
+        for _, inner in python_messages(message):
+            if marks_of(inner) is not None:
+                set_marks(inner, None)
 
     table = MarksTable()
     for path, path_marks in by_path.items():
@@ -231,16 +244,19 @@ class _Layout(NamedTuple):
 
     Attributes:
         fields: Each field that holds them, and whether they hold no further ones.
+        holds_other_messages: A field holds a message that is not derived, such as a `Timestamp`.
     """
 
     is_derived: bool
     fields: tuple[tuple[FieldDescriptor, bool], ...]
+    holds_other_messages: bool
 
 
 @lru_cache(maxsize=2048)
 def _layout(message: Descriptor) -> _Layout:
     fields = [(field, not _python_fields(kind)) for field, kind in _python_fields(message)]
-    return _Layout(class_rules(message) is not None, tuple(fields))
+    message_count = sum(value_field(field).message_type is not None for field in message.fields)
+    return _Layout(class_rules(message) is not None, tuple(fields), message_count > len(fields))
 
 
 def _python_fields(message: Descriptor) -> list[tuple[FieldDescriptor, Descriptor]]:
