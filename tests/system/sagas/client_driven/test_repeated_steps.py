@@ -10,6 +10,7 @@ from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.grpc_api.servicers import step_templates
 from amends_coordinator.grpc_api.servicers.added_steps import AddedStepService
 from amends_coordinator.grpc_api.servicers.step_templates import Batched, step_key
+from amends_coordinator.settings import Settings
 from scenario.v1.scenario_pb2 import DoRequest, DoResponse, UndoRequest
 from tests.support.api.client_driven import DO, UNDO, NamedSteps, RawClient, call, packed
 from tests.support.api.refusals import refused
@@ -53,6 +54,19 @@ def test_another_value_gives_another_key(field):
 def test_key_has_the_fields_of_the_request_but_not_their_values():
     assert key(request=packed(DoRequest(name="b"))) == key()
     assert key(request=packed(DoRequest(name="a", amount=1))) != key()
+
+
+def test_key_has_the_fields_of_a_compensation_but_not_their_values():
+    def undoing(**fields):
+        return key(options=Step(compensation=call(UNDO, UndoRequest(**fields))))
+
+    assert undoing(name="a") == undoing(name="b")
+    assert undoing(name="a") != undoing(effect_id="a")
+
+
+def test_options_in_a_key_fit_the_lowest_payload_limit():
+    with pytest.raises(ValueError, match="payload_limit_bytes"):
+        Settings(payload_limit_bytes=step_templates.KEY_LIMIT_BYTES - 1)
 
 
 def test_large_step_has_no_key():
@@ -113,10 +127,17 @@ async def test_values_of_a_repeated_step_are_still_checked(open_saga, steps, val
 
 
 @counting_validations
-async def test_literals_of_a_compensation_are_not_kept(open_saga, steps, validated, monkeypatch):
-    await execute_in(open_saga, "xyz", options=Step(compensation=call(UNDO, UndoRequest(name="private"))))
+async def test_repeated_step_has_its_own_compensation(open_saga, steps, validated, monkeypatch):
+    for saga_id in "xyz":
+        validated.clear()
+        client = await open_saga(saga_id)
+        await client.execute("a", options=Step(compensation=call(UNDO, UndoRequest(effect_id=saga_id, name="a"))))
 
-    assert validated == ["a", "a", "a"]
+    await client.abort()
+    await client.finished()
+
+    assert validated == []
+    assert steps.log[-1] == "undo z"
 
 
 @counting_validations
