@@ -6,10 +6,11 @@ from ledger data and are the same on every node and after a crash.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from amends_coordinator.core.model.saga import IndexedDeadLetters
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, SagaState
@@ -26,8 +27,7 @@ SAMPLED = 1
 _RANGE = 1 << 64
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Trace:
+class Trace(Struct, frozen=True, kw_only=True):
     """A saga's trace context. The ids are hexadecimal; `parent_span_id` is "" if the saga is the root.
 
     If `sampled`, participants are asked to record, and the saga is exported even if it commits.
@@ -38,8 +38,7 @@ class Trace:
     sampled: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Sampling:
+class Sampling(Struct, frozen=True, kw_only=True):
     """Decides which sagas are exported. `keep_failed` and `slow_s` add sagas that are not sampled."""
 
     ratio: float

@@ -105,7 +105,7 @@ class History:
         if roll < 0.03:
             return Adopted(at)
         if roll < (0.08 if calls else 0.3):
-            return with_fields(rng.choice(list(inputs.commands(saga, self._scenario))), at=at)
+            return replace(rng.choice(list(inputs.commands(saga, self._scenario))), at=at)
         if saga.session is not None and rng.random() < (0.1 if saga.failure else 0.55):
             return DriverRequested(at, self._request())
         awaited = [each for each in saga.intents if each.awaits_child and each.attempts]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache, cached
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from msgspec import Struct
 
 from amends.v1 import annotations_pb2
 from amends_coordinator.definitions.protobuf.descriptors import is_infrastructure_service, services_of, set_digest
@@ -57,8 +58,7 @@ class StaticParticipant:
     connection: StaticConnection
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Announced:
+class Announced(Struct, frozen=True, kw_only=True):
     """A participant with its live instances, sorted by id. A static participant has a `connection` instead."""
 
     participant: ParticipantRow

@@ -7,8 +7,9 @@ queue has served in the last second. Loading a saga costs a write, so a saga sta
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -20,8 +21,7 @@ LEAST_REFILL = 8
 LOOKAHEAD_S = 1.0
 
 
-@dataclass(slots=True)
-class _Backlog:
+class _Backlog(Struct):
     """The rest of one queue.
 
     Attributes:
