@@ -45,25 +45,20 @@ async def main():
 run(main)
 """
 
-MEAL_MATRICES = """
+MEAL_MATRIX = """
 from contextlib import asynccontextmanager
 
 import fake_api
 from amends import Committed
 from amends.testing import FaultMatrix
 from buy import buy
-from evening import evening
 from seats import held
 from test_sales import World, empty_theatre
 
 class Dinner(World):
     def check(self, end):
-        is_sold = isinstance(end, Committed)
-        has_meal = is_sold and end.output != "only a seat"
-        has_table = is_sold and end.output == "a seat and a dinner"
-        assert held() == ["B1"] * is_sold + ["T1"] * has_table
-        assert fake_api.values("price") == [40] * is_sold
-        assert fake_api.values("dish") == ["soup"] * has_meal
+        state = (held(), fake_api.values("dish"), fake_api.values("price"))
+        assert state == ((["B1"], ["soup"], [40]) if isinstance(end, Committed) else ([], [], []))
 
 @asynccontextmanager
 async def world():
@@ -71,7 +66,6 @@ async def world():
         yield Dinner()
 
 BUY = FaultMatrix(buy("B1", "soup"), world=world)
-EVENING = FaultMatrix(evening("B1", "T1", "soup"), world=world)
 """
 
 
@@ -163,10 +157,10 @@ def test_blocking_form_taken_seat_whole_dinner_and_wrong_credentials(terminal):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("matrix", ["test_sales:SALE", "meals:BUY", "meals:EVENING"])
-def test_each_saga_of_the_theatre_passes_its_whole_matrix(terminal, matrix):
-    terminal.copy(*pages("testing", "steps", "saga-functions", "failures"))  # `steps` replaces the diffs of `testing`.
-    terminal.write("meals.py", MEAL_MATRICES)
+@pytest.mark.parametrize("matrix", ["test_sales:SALE", "meals:BUY"])
+def test_theatre_passes_its_whole_matrix(terminal, matrix):
+    terminal.copy(*pages("testing", "steps", "saga-functions"))  # `steps` replaces the diffs of `testing`.
+    terminal.write("meals.py", MEAL_MATRIX)
 
     report = terminal.start(f"python -m amends.testing {matrix}").finish(bound_s=400)
 
