@@ -2,33 +2,30 @@
 
 The starts of its client and the requests of its runs go straight to the API's handlers. They have the limits, deadlines
 and errors of an RPC. A request above `SMALL_REQUEST_BYTES` uses the socket, where gRPC limits its size and the
-coordinator chooses when to read it. So does every other method.
+coordinator chooses when to read it. So do the retry of a start, and every other method.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from amends._client.rpc.transport import Request, Response, Timeouts, Transport
-from amends._embedded.direct import EXPIRED, STOPPED, SocketContext, rpc_error
+from amends._embedded.direct import EXPIRED, STOPPED, SocketContext
+from amends._network.grpc_replies import rpc_error
 from amends._protocol import headers
-from amends._protocol.batching import SMALL_REQUEST_BYTES, Deadlines, DescriptorSet, LeanContext
+from amends._protocol.batching import Deadlines, DescriptorSet, LeanContext
 from amends._steps.servers.local_calls import CallDetails
 from amends.v1 import saga_service_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Mapping
 
     from google.protobuf.message import Message
 
-    from amends._client.rpc.starts import DrivenAttempt
-    from amends._steps.servers.local_calls import Pairs
 
 _HEADERS = ((headers.MAX_RESPONSE_BYTES, str(2**31 - 1)), (headers.SMALL_REQUEST, "1"))
 _SERVED_INLINE = (pb.ExecuteStepRequest, pb.EndRunRequest)
@@ -47,19 +44,18 @@ class DirectApi:
         self._variables = contextvars.copy_context()
         self._loop = asyncio.get_running_loop()
         self._deadlines: Deadlines[_ApiContext] = Deadlines(lambda context: context.interrupt(*EXPIRED))
-        self._running: set[_ApiContext] = set()
-        self._drained: asyncio.Event | None = None  # exists once it is closing
+        self._is_open = True
 
     def call(
         self,
         request_class: type[Message],
         request: bytes,
-        metadata: Pairs,
+        trace: Mapping[str, str],
         timeout_s: float,
         descriptors: DescriptorSet | None = None,
     ) -> Awaitable[Any]:
         """Return the response, or raise `AioRpcError`. Cancelling the caller cancels the handler."""
-        context = _ApiContext(metadata, deadline_s=None)
+        context = _ApiContext((*_HEADERS, *trace.items()), deadline_s=None)
         context.request = request
         context.descriptors = descriptors
         serving = self._serve(request_class, context, self._loop.time() + timeout_s)
@@ -68,7 +64,7 @@ class DirectApi:
         return self._loop.create_task(serving, name=request_class.__name__, context=self._variables.copy())
 
     async def _serve(self, request_class: type[Message], context: _ApiContext, deadline_s: float) -> Message:
-        if self._drained is not None:
+        if not self._is_open:
             raise rpc_error(*STOPPED)
         details, response_class = _method_of(request_class)
         handler: Any = self._server.service(details)  # Any: the stubs describe sync handlers
@@ -79,7 +75,6 @@ class DirectApi:
         assert task is not None
         cancellations = task.cancelling()
         context.task = task
-        self._running.add(context)
         self._deadlines.add(context, deadline_s)
         try:
             return response_class.FromString(await behaviour(context.request, context))
@@ -92,56 +87,14 @@ class DirectApi:
             if context.is_interrupted:
                 task.uncancel()
             self._deadlines.discard(context)
-            self._running.remove(context)
-            if self._drained is not None and not self._running:
-                self._drained.set()
         raise rpc_error(context.error_code or grpc.StatusCode.CANCELLED, context.message, context.trailers)
 
-    async def close(self, grace_s: float) -> None:
-        """Refuse new requests, and cancel those that have no response after `grace_s`."""
-        self._drained = asyncio.Event()
-        try:
-            if self._running:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._drained.wait(), grace_s)
-        finally:
-            self._deadlines.stop()
-            for context in self._running:
-                context.interrupt(*STOPPED)
-
-
-class RunTransport(Transport):
-    """Sends the requests of runs to the coordinator that `api` returns, while there is one."""
-
-    def __init__(self, target: str, timeouts: Timeouts, api: Callable[[], DirectApi | None]) -> None:
-        super().__init__(target, timeouts)
-        self._api = api
-
-    async def call_once(
-        self,
-        rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response],
-        request: Any,
-        *,
-        doing: str = "",
-        timeout_s: float | None = None,
-        trace: Mapping[str, str] | None = None,
-        driven: DrivenAttempt | None = None,
-        urgent: bool = False,
-    ) -> Response:
-        """A direct request waits in no accept queue, so it skips the send window."""
-        api = self._api()
-        if driven is None or api is None or len(data := request.SerializeToString()) > SMALL_REQUEST_BYTES:
-            return await super().call_once(
-                rpc, request, doing=doing, timeout_s=timeout_s, trace=trace, driven=driven, urgent=urgent
-            )
-
-        metadata = (*_HEADERS, *trace.items()) if trace else _HEADERS
-        send = partial(api.call, type(request), data, metadata, timeout_s or self.timeouts.call_s, driven.descriptors)
-        response: Response = await self._attempt(send, doing)
-        return response
-
-    async def wait_for_room(self, timeout_s: float) -> None:
-        """Return at once, because the requests of runs do not queue here."""
+    def close(self) -> None:
+        """Refuse new requests, and cancel the others. The server's `stop` has already waited for them."""
+        self._is_open = False
+        self._deadlines.stop()
+        for context in self._deadlines.pending:
+            context.interrupt(*STOPPED)
 
 
 class _ApiContext(SocketContext, LeanContext):

@@ -102,22 +102,26 @@ class FrameQueue(Generic[ItemT]):
 
 
 class Deadlines(Generic[KeyT]):
-    """One timer for the deadlines of all pending requests, since most finish long before theirs."""
+    """One timer for the deadlines of all pending requests, since most finish long before theirs.
+
+    Attributes:
+        pending: The deadline of each request, on the loop's clock.
+    """
 
     def __init__(self, expire: Callable[[KeyT], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._expire = expire
-        self._deadlines_s: dict[KeyT, float] = {}
+        self.pending: dict[KeyT, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._due_s = 0.0
 
     def add(self, key: KeyT, deadline_s: float) -> None:
-        self._deadlines_s[key] = deadline_s
+        self.pending[key] = deadline_s
         if self._timer is None or deadline_s < self._due_s:
             self._schedule(deadline_s)
 
     def discard(self, key: KeyT) -> None:
-        self._deadlines_s.pop(key, None)
+        self.pending.pop(key, None)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -132,12 +136,12 @@ class Deadlines(Generic[KeyT]):
     def _fire(self) -> None:
         self._timer = None
         now_s = max(self._due_s, self._loop.time())
-        expired = [key for key, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]
+        expired = [key for key, deadline_s in self.pending.items() if deadline_s <= now_s]
         for key in expired:
-            del self._deadlines_s[key]
+            del self.pending[key]
             self._expire(key)
-        if self._deadlines_s:
-            self._schedule(min(self._deadlines_s.values()))
+        if self.pending:
+            self._schedule(min(self.pending.values()))
 
 
 async def release(call: grpc.aio.StreamStreamCall[Any, Any]) -> None:

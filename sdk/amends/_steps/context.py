@@ -224,12 +224,9 @@ class StepContext:
     __slots__ = (
         "_attempt",
         "_direction",
-        "_key",
         "_kind",
-        "_ledger",
         "_metadata",
-        "_saga_id",
-        "_step",
+        "_required",
         "_step_time",
         "_target",
         "ledger_key",
@@ -241,17 +238,14 @@ class StepContext:
     def __init__(self, said: Mapping[str, str | bytes], remaining: Callable[[], float | None]) -> None:
         """Validate the metadata before the handler runs. Use `from_metadata` instead of calling this directly."""
         required = _required_values(said)
-        saga_id, key, _, ledger, step, kind, direction, attempt = required
+        _, key, _, ledger, _, kind, direction, attempt = required
         try:
             "".join(required)  # the cheapest check that all are text
         except TypeError:
             raise KeyError(_first_binary(said)) from None
 
         self._metadata = said
-        self._saga_id = SagaId(saga_id)
-        self._step = StepName(step)
-        self._key = IdempotencyKey(key)
-        self._ledger = ledger
+        self._required: Mapping[str, str] = cast("Any", said)  # for the headers that are known to be text
         self.remaining = remaining
         self.state = CallState()
         self._attempt = int(attempt)
@@ -304,27 +298,27 @@ class StepContext:
     @property
     def saga_id(self) -> SagaId:
         """The saga's id."""
-        return self._saga_id
+        return SagaId(self._required[SAGA_ID])
 
     @property
     def step(self) -> StepName:
         """The step's name."""
-        return self._step
+        return StepName(self._required[STEP])
 
     @property
     def key(self) -> IdempotencyKey:
         """The idempotency key of every attempt. It lacks the ledger's name, so give other systems `key_uuid`."""
-        return self._key
+        return IdempotencyKey(self._required[KEY])
 
     @property
     def key_uuid(self) -> str:
         """A UUIDv5 of the ledger name and the key, which other systems can deduplicate by."""
-        return _header(self._metadata, KEY_UUID)
+        return self._required[KEY_UUID]
 
     @property
     def ledger(self) -> str:
         """The name of the coordinator's ledger; keys are unique within it."""
-        return self._ledger
+        return self._required[LEDGER]
 
     @property
     def action_key(self) -> IdempotencyKey | None:

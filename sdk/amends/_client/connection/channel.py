@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 import grpc
 
 from amends._client.connection.credentials import CredentialChannel, Credentials
+from amends._network.grpc_replies import rpc_error
 from amends._network.loopback import reaches_this_machine
 from amends.errors import InvalidAddressError
 
@@ -129,5 +130,5 @@ def require_response(response: Response | None) -> Response:
     """
     if response is None:
         details = "the status was OK, but the response is missing"
-        raise grpc.aio.AioRpcError(grpc.StatusCode.INTERNAL, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+        raise rpc_error(grpc.StatusCode.INTERNAL, details)
     return response

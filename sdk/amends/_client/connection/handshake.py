@@ -9,6 +9,7 @@ from __future__ import annotations
 import grpc
 
 from amends._client.connection.channel import require_response
+from amends._network.grpc_replies import rpc_error
 from amends._protocol.release import RELEASE
 from amends.v1.saga_service_pb2 import GetReleaseRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
@@ -24,4 +25,4 @@ async def require_current_node(sagas: SagaServiceStub, timeout_s: float) -> None
     node = require_response(await sagas.GetRelease(GetReleaseRequest(caller=RELEASE), timeout=timeout_s)).release
     if (node.major, node.minor) < (RELEASE.major, RELEASE.minor):
         details = f"it has release {node.major}.{node.minor}, and this SDK has {RELEASE.major}.{RELEASE.minor}"
-        raise grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, grpc.aio.Metadata(), grpc.aio.Metadata(), details)
+        raise rpc_error(grpc.StatusCode.UNIMPLEMENTED, details)

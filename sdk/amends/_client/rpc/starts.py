@@ -26,6 +26,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import status_pb2  # type: ignore[import-untyped]  # it ships no stubs
 
+from amends._network.grpc_replies import rpc_error
 from amends._network.tracing import untraced
 from amends._protocol import headers
 from amends._protocol.batching import SILENCE_S, STATUS_CODES, ClientStream, DescriptorSet, StreamEndedError
@@ -269,7 +270,7 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         try:
             end = await self._ask((request, trace), size_bytes, timeout_s)
         except StreamEndedError:
-            raise _error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
+            raise rpc_error(grpc.StatusCode.UNAVAILABLE, "the start stream ended") from None  # retried as a unary call
         if end.status and self._has_stale_token(end):
             return None
         return _response(end, StartSagaResponse)
@@ -283,7 +284,7 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
             end = await self._ask((request, fields), size_bytes, timeout_s)
         except StreamEndedError:
             if self._task.cancelled():  # the client disconnected, perhaps for a fork, so it must not reconnect at once
-                raise _error(grpc.StatusCode.CANCELLED, "the client reconnects") from None
+                raise rpc_error(grpc.StatusCode.CANCELLED, "the client reconnects") from None
             raise
         finally:
             self._driven_ids.discard(request_id)
@@ -308,7 +309,7 @@ class StartStream(ClientStream[_Start, pb.End, pb.OpenStartsResponse]):
         try:
             return await self.submit(start, size_bytes, timeout_s)
         except TimeoutError:
-            raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
+            raise rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
         except StreamEndedError:
             if self._closed:
                 raise grpc.aio.UsageError("the channel is closed") from None
@@ -362,15 +363,11 @@ def _size_bytes(request: bytes, fields: Mapping[str, str | bytes]) -> int:
 def _response(end: pb.End, response_class: type[Response]) -> Response | None:
     if end.status:
         status = status_pb2.Status.FromString(end.status)
-        raise _error(STATUS_CODES.get(status.code, grpc.StatusCode.UNKNOWN), status.message, details=end.status)
+        code = STATUS_CODES.get(status.code, grpc.StatusCode.UNKNOWN)
+        raise rpc_error(code, status.message, [(headers.STATUS_DETAILS, end.status)])
     if not (end.response or end.empty_response):
         return None
     try:
         return response_class.FromString(end.response)
     except DecodeError as error:
-        raise _error(grpc.StatusCode.INTERNAL, f"cannot parse the response: {error}") from error
-
-
-def _error(code: grpc.StatusCode, message: str, *, details: bytes = b"") -> grpc.aio.AioRpcError:
-    trailing = grpc.aio.Metadata((headers.STATUS_DETAILS, details)) if details else grpc.aio.Metadata()
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=message)
+        raise rpc_error(grpc.StatusCode.INTERNAL, f"cannot parse the response: {error}") from error

@@ -75,7 +75,10 @@ class EndingHolder:
         self._changed = changed
 
     def set(self, ending: Ending) -> None:
-        """An exception is final. After `roll_back`, another task can neither return nor reject in its place."""
+        """Note how the run ends. An exception is final, and `Run.drive` raises it.
+
+        After `roll_back`, another task can neither return nor reject in its place.
+        """
         is_decided = isinstance(self.value, RollingBack) and not isinstance(ending, BaseException)
         if not (is_decided or isinstance(self.value, BaseException)):
             self.value = ending

@@ -34,7 +34,6 @@ from amends._functions.runs.branches import Branches
 from amends._functions.runs.calls import Calls
 from amends._functions.runs.coordinator import STEP_WAIT_S, Coordinator
 from amends._functions.runs.endings import (
-    Ending,
     EndingHolder,
     Rejecting,
     RollingBack,
@@ -100,6 +99,7 @@ class Run:
         self._late_wait: AskedWait | None = None
         self._uncompared: deque[tuple[AskedCall, HistoryStep]] = deque()
         self._ending = EndingHolder(self.branches.changed)
+        self.end = self._ending.set
         self._calls = Calls(
             coordinator,
             requests,
@@ -107,9 +107,9 @@ class Run:
             self.blocks,
             self.mistakes,
             changed=self.branches.changed,
-            on_error=self._ending.set,
+            on_error=self.end,
         )
-        self._waits = Waits(coordinator, self.history, self.branches.changed, self._ending.set)
+        self._waits = Waits(coordinator, self.history, self.branches.changed, self.end)
 
         self._patches: dict[str, bool] = {}
         self._unsent_patches: list[Patch] = []
@@ -188,10 +188,6 @@ class Run:
         if not self._asked_at_given_up and self.is_patched(Patch(name=f"{GIVEN_UP_PATCH}{outcome.outcome_number}")):
             self._asked_at_given_up = len(self.asked)
         return not self._asked_at_given_up
-
-    def end(self, ending: Ending) -> None:
-        """Note how the run ends, unless it is over. `drive` raises an ending that is an exception."""
-        self._ending.set(ending)
 
     async def check_running(self) -> None:
         """Cancel the current task if the run is over. A suspension runs `finally` blocks, which must add no steps."""

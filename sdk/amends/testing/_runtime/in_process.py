@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import grpc
 import grpc.aio
 
+from amends._network.grpc_replies import rpc_error
 from amends._protocol.long_steps import WATCH_PATH
 from amends._steps.servers.local_calls import CallDetails, LocalContext, Pairs, intercepted, pairs_of
 from amends.testing._runtime.pacing import current_call
@@ -121,7 +122,7 @@ class InProcessServer:
     async def _handler(self, method: str, context: InProcessContext) -> Handler:
         handler = await self._select(CallDetails(method, context.metadata))
         if handler is None:
-            raise _error(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+            raise rpc_error(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return handler
 
 
@@ -248,7 +249,7 @@ class UnaryCall:
             raise
         if not self._task.done():
             self._task.cancel()
-            raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+            raise rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
         response = _result(self._task, self._context)
         return response if self._deserialize is None else self._deserialize(response)
 
@@ -320,17 +321,13 @@ def _result(task: asyncio.Task[T], context: InProcessContext) -> T:
         raise
     except grpc.aio.AbortError:
         code = context.error_code or grpc.StatusCode.UNKNOWN
-        raise _error(code, context.message, context.trailers) from None
+        raise rpc_error(code, context.message, context.trailers) from None
     except asyncio.CancelledError:
-        raise _error(grpc.StatusCode.CANCELLED, "the handler was cancelled") from None
+        raise rpc_error(grpc.StatusCode.CANCELLED, "the handler was cancelled") from None
     except ProcessDied:
-        raise _error(grpc.StatusCode.UNAVAILABLE, "Socket closed") from None
+        raise rpc_error(grpc.StatusCode.UNAVAILABLE, "Socket closed") from None
     except BaseException as fault:
-        raise _error(grpc.StatusCode.UNKNOWN, f"Unexpected {type(fault)}: {fault}") from fault
-
-
-def _error(code: grpc.StatusCode, details: str, trailers: Pairs = ()) -> grpc.aio.AioRpcError:
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailers), details=details)
+        raise rpc_error(grpc.StatusCode.UNKNOWN, f"Unexpected {type(fault)}: {fault}") from fault
 
 
 PEER = "in-process"
