@@ -12,7 +12,7 @@ from amends._text.formats import LONGEST_ERROR, cut, some_of
 from amends._text.inputs import clean
 from amends.cli.connection import ADVICE
 from amends.cli.operator.bulk import BulkProgress, PacedRun
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.errors import UsageError
 from amends.cli.operator.retries import STILL_FAILING
 from amends.cli.options import trimmed
 from amends.cli.render.terminal import console
@@ -32,10 +32,10 @@ def require_id_or_filters(context: typer.Context, saga_id: str | None, filters: 
     for name in filter_names(Kind.TEXT, Kind.TIME, Kind.DURATION):
         source = context.get_parameter_source(name)
         if source is not None and source.name == "COMMANDLINE" and not clean(context.params[name]):
-            raise CommandError(f"Invalid {option_name(name)}: the value is empty.", exit_code=USAGE)
+            raise UsageError(f"Invalid {option_name(name)}: the value is empty.")
 
     if bool(filters.ByteSize()) == (saga_id is not None):
-        raise CommandError("Give either a saga's id or filters, such as --definition and --since.", exit_code=USAGE)
+        raise UsageError("Give either a saga's id or filters, such as --definition and --since.")
 
 
 def names_of(saga_ids: Sequence[str]) -> str:
@@ -57,7 +57,7 @@ async def apply_and_report(
     try:
         with Progress(*parts, console=console(sys.stderr), disable=not sys.stderr.isatty()) as bar:
             task = bar.add_task(applied, total=progress.total)
-            await run.apply(lambda _: bar.update(task, completed=progress.done))
+            await run.apply(lambda: bar.update(task, completed=progress.done))
     finally:
         counts = f"{progress.applied} {applied}, {progress.skipped} {skipped}, {len(progress.refused)} {refused}"
         typer.echo(f"{progress.total} {noun}: {counts}")

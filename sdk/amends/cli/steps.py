@@ -9,7 +9,6 @@ from amends.cli.operator.errors import CommandError
 from amends.cli.operator.summary import may_select, selected_steps
 from amends.errors import CoordinatorError
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 
 def require_calls(saga: Saga, patterns: Sequence[str]) -> None:
@@ -25,9 +24,8 @@ async def require_declared(api: Connection, saga: Saga, patterns: Sequence[str])
     uncalled = _uncalled(saga, patterns)
     if not uncalled:
         return
-    request = GetSagaDefinitionRequest(name=saga.definition_name, version=saga.definition_version)
     with suppress(CoordinatorError):  # The caller may lack the grant. `require_calls` then decides at the end.
-        definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
+        definition = await api.definition(saga.definition_name, saga.definition_version)
         if unknown := [pattern for pattern in uncalled if not may_select(definition, pattern)]:
             raise CommandError(f"Invalid --step: definition {definition.name} has no step {cut(', '.join(unknown))}.")
 

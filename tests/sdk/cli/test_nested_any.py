@@ -1,7 +1,5 @@
 """The JSON of a payload with an `Any` whose type its own step does not have."""
 
-from types import SimpleNamespace
-
 import pytest
 from google.longrunning.operations_pb2 import ListOperationsResponse, Operation
 from google.protobuf.any_pb2 import Any
@@ -9,8 +7,8 @@ from google.protobuf.descriptor_pool import Default
 
 from amends._payloads.any_json import payload_json
 from amends.cli.operator.payloads import SagaEncoder
+from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaDefinitionResponse
 from tests.support.api.samples import files_of
 from timeline.v1.timeline_pb2 import DoResponse
 
@@ -23,11 +21,9 @@ UNKNOWN_JSON = {"@type": UNKNOWN.type_url, "base64": "CAE="}
 class Templates:
     """A coordinator on which only the step "create" has the type of the operation's result."""
 
-    sagas = SimpleNamespace(GetSagaDefinition=None)
-
-    async def call(self, _rpc, request):
-        kind = DoResponse if request.version == "create" else Operation
-        return GetSagaDefinitionResponse(definition={"descriptors": files_of(kind.DESCRIPTOR.file)})
+    async def definition(self, _name, version):
+        kind = DoResponse if version == "create" else Operation
+        return SagaDefinition(descriptors=files_of(kind.DESCRIPTOR.file))
 
 
 async def test_polled_operation_is_decoded_with_the_types_of_other_steps():

@@ -176,7 +176,7 @@ async def test_interrupted_and_overlapping_runs_apply_each_effect_once_in_order(
     first, stale = (BulkRun(system.api, pb.RetryDeadLetterRequest(reason="back")) for _ in range(2))
     for run in (first, stale):
         await run.select(pb.ListDeadLettersRequest())
-    task = asyncio.create_task(first.apply(lambda _: task.cancel()))
+    task = asyncio.create_task(first.apply(lambda: task.cancel()))  # noqa: PLW0108 - `task` does not exist yet
     await asyncio.wait([task])
     assert 0 < first.progress.applied < 12
 

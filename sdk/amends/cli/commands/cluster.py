@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Annotated
 
 import typer
@@ -10,9 +9,9 @@ from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
 from amends._text.formats import cut, instant
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect, run_async
 from amends.cli.operator.connection import MAX_PAGE_SIZE
-from amends.cli.options import command_group
+from amends.cli.options import AsJson, command_group
 from amends.cli.render.terminal import QUIET, columns, print_lines
 from amends.v1.operator_service_pb2 import ListNodesRequest, ListNodesResponse, Node
 
@@ -20,9 +19,10 @@ node_commands = command_group("Inspect the coordinator nodes of a ledger.")
 
 
 @node_commands.command("list")
-def list_nodes(
+@run_async
+async def list_nodes(
     show_all: Annotated[bool, typer.Option("--all", help="Include nodes that have stopped or crashed.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List the active nodes, newest first.
@@ -31,20 +31,15 @@ def list_nodes(
 
     Below the list, it shows each setting that should be the same on all active nodes, but is not.
     """
-    nodes = [
-        node for node in asyncio.run(_fetch_all(coordinator, active_only=not show_all)) if show_all or not node.fenced
-    ]
+    async with connect(coordinator) as api:
+        pages = api.pages(api.operator.ListNodes, ListNodesRequest(page_size=MAX_PAGE_SIZE, active_only=not show_all))
+        nodes = [node async for page in pages for node in page.nodes]
+
     if as_json:
         typer.echo(MessageToJson(ListNodesResponse(nodes=nodes), always_print_fields_with_no_presence=True))
     else:
         print_lines(columns(["NODE", "STATE", "STARTED", "HEARTBEAT", "LEDGER NAME"], [_row(node) for node in nodes]))
         _print_differences([node for node in nodes if not node.fenced])
-
-
-async def _fetch_all(coordinator: str, *, active_only: bool) -> list[Node]:
-    async with connect(coordinator) as api:
-        pages = api.pages(api.operator.ListNodes, ListNodesRequest(page_size=MAX_PAGE_SIZE, active_only=active_only))
-        return [node async for page in pages for node in page.nodes]
 
 
 def _row(node: Node) -> list[Text]:

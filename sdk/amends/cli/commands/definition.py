@@ -19,10 +19,10 @@ from amends._warnings.entries.definitions import UNBUILT_CHILD_INPUT
 from amends.cli.commands.check import MissingOk, Targets, checked_together
 from amends.cli.commands.definition_files import Descriptors, Includes, Protos, definition_json, described_types
 from amends.cli.commands.targets import candidates
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, is_ledger_url, run_async
 from amends.cli.operator.connection import Connection
-from amends.cli.operator.errors import USAGE, CommandError
-from amends.cli.options import DEFAULT_LIMIT, command_group, trimmed
+from amends.cli.operator.errors import UsageError
+from amends.cli.options import DEFAULT_LIMIT, AsJson, command_group, trimmed
 from amends.cli.render.check_report import LONGEST_SENTENCE, Checked, print_report
 from amends.cli.render.terminal import columns, console, print_lines
 from amends.errors import CoordinatorError
@@ -69,10 +69,9 @@ def _reject_duplicate_names(results: Sequence[Checked]) -> None:
     for checked in results:
         other = first.setdefault(checked.name, checked)
         if other.version != checked.version:
-            raise CommandError(
+            raise UsageError(
                 f"{cut(other.source)} and {cut(checked.source)} are both called {cut(checked.name)!r} and differ.",
                 "Select one with module:saga, or rename the other; nothing was registered.",
-                exit_code=USAGE,
             )
 
 
@@ -94,7 +93,7 @@ async def _register(results: Sequence[Checked], coordinator: str) -> None:
 async def _default_version(api: Connection, name: str) -> str:
     """Return "" if the name has no readable default version."""
     try:
-        return (await api.call(api.sagas.GetSagaDefinition, GetSagaDefinitionRequest(name=name))).definition.version
+        return (await api.definition(name)).version
     except CoordinatorError as error:
         if error.reason != "DEFINITION_NOT_FOUND" and error.status_code is not grpc.StatusCode.DATA_LOSS:
             raise
@@ -102,44 +101,42 @@ async def _default_version(api: Connection, name: str) -> str:
 
 
 @definition_commands.command("list")
-def list_definitions(
+@run_async
+async def list_definitions(
     name: Annotated[str, typer.Option(callback=trimmed, help="Only versions of this definition.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of versions.")] = DEFAULT_LIMIT,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List definition versions, newest first. The default version of each name is marked."""
 
-    async def fetch() -> list[tuple[SagaDefinition, bool]]:
-        versions: list[SagaDefinition] = []
-        request = ListSagaDefinitionsRequest(page_size=100)
-        async with connect(coordinator) as api, aclosing(api.pages(api.sagas.ListSagaDefinitions, request)) as pages:
-            async for page in pages:
-                versions += [definition for definition in page.definitions if name in ("", definition.name)]
-                if len(versions) > limit:
-                    break
+    versions: list[SagaDefinition] = []
+    request = ListSagaDefinitionsRequest(page_size=100)
+    async with connect(coordinator) as api, aclosing(api.pages(api.sagas.ListSagaDefinitions, request)) as pages:
+        async for page in pages:
+            versions += [definition for definition in page.definitions if name in ("", definition.name)]
+            if len(versions) > limit:
+                break
 
-            names = {definition.name for definition in versions[:limit]}
-            defaults = {listed_name: await _default_version(api, listed_name) for listed_name in names}
-            if as_json:  # A list omits the descriptors, which literals need.
-                for definition in versions[:limit]:
-                    lookup = GetSagaDefinitionRequest(name=definition.name, version=definition.version)
-                    response = await api.call(api.sagas.GetSagaDefinition, lookup)
-                    definition.CopyFrom(response.definition)
-        return [(definition, definition.version == defaults.get(definition.name)) for definition in versions]
+        shown = versions[:limit]
+        names = {definition.name for definition in shown}
+        defaults = {listed_name: await _default_version(api, listed_name) for listed_name in names}
+        if as_json:  # A list omits the descriptors, which literals need.
+            shown = [await api.definition(definition.name, definition.version) for definition in shown]
 
-    rows = asyncio.run(fetch())
+    rows = [(definition, definition.version == defaults[definition.name]) for definition in shown]
     if as_json:
         definitions = [
-            definition_json(definition, for_list=True) | {"default": default} for definition, default in rows[:limit]
+            definition_json(definition, for_list=True) | {"default": default} for definition, default in rows
         ]
         typer.echo(dump_json({"definitions": definitions}))
     elif rows:
         titles = ["DEFINITION", "VERSION", "STEPS", "REGISTERED", ""]
-        print_lines(columns(titles, [_cells(*row) for row in rows[:limit]]))
+        print_lines(columns(titles, [_cells(*row) for row in rows]))
     else:
         typer.echo(f"no definition is called {cut(name, LONGEST_NAME)}" if name else "no definitions", err=True)
-    if len(rows) > limit:
+
+    if len(versions) > limit:
         typer.echo("there are more: --limit shows them", err=True)
 
 

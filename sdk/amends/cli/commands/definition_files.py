@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from amends._protocol.definitions.child_sagas import child_calls
 from amends.cli.commands.generate import proto_name, run_protoc
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.errors import CommandError, UsageError
 from amends.cli.operator.json_input import load_json, parse_json
 from amends.cli.operator.payloads import pool_of
 from amends.cli.options import user_path
@@ -63,7 +63,7 @@ def read_definition(path: Path, described: FileDescriptorSet) -> SagaDefinition:
         return _parse_definition(cast("dict[str, Json]", value), described, str(path))
     except CommandError as error:
         hint = ["Pass the literal's type with --proto or --descriptors."] if "message descriptor" in str(error) else []
-        raise CommandError(str(error), *hint, exit_code=USAGE) from error
+        raise UsageError(str(error), *hint) from error
 
 
 def _parse_definition(fields: dict[str, Json], described: FileDescriptorSet, source: str) -> SagaDefinition:
@@ -136,7 +136,7 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise CommandError(f"Cannot read {path}: {error.strerror or error}", exit_code=USAGE) from error
+        raise UsageError(f"Cannot read {path}: {error.strerror or error}") from error
 
 
 def _descriptor_set(path: Path) -> FileDescriptorSet:
@@ -147,7 +147,7 @@ def _descriptor_set(path: Path) -> FileDescriptorSet:
             return file_set
     # Never suggest `path` as protoc's output: it may be the user's source file.
     advice = "Use --proto for a .proto file, or run protoc --include_imports --descriptor_set_out=FILE."
-    raise CommandError(f"{path} is not a descriptor set.", advice, exit_code=USAGE)
+    raise UsageError(f"{path} is not a descriptor set.", advice)
 
 
 def _compiled(protos: Sequence[Path], includes: Sequence[Path]) -> FileDescriptorSet:

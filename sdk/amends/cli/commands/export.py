@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from amends._text.inputs import as_utf8
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.errors import CommandError, UsageError
 from amends.cli.options import user_path
 
 
@@ -23,7 +23,7 @@ def export(
 
     files = {out / name: source for name, source in sorted(derived_protos(module).items())}
     if not files:
-        raise CommandError(f"{module} has no amends.Service or saga with dataclasses at module level.", exit_code=USAGE)
+        raise UsageError(f"{module} has no amends.Service or saga with dataclasses at module level.")
 
     try:
         # Every file is checked first, so that a refusal writes nothing.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Annotated
 from uuid import uuid4
@@ -12,11 +11,12 @@ from google.protobuf.json_format import MessageToJson
 from rich.text import Text
 
 from amends._text.formats import cut, enum_word, instant
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, run_async
+from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import CommandError
 from amends.cli.operator.filters import read_enum
 from amends.cli.operator.holds import unmatched_holds
-from amends.cli.options import Reason, command_group, login_name, trimmed
+from amends.cli.options import AsJson, Reason, command_group, login_name, trimmed
 from amends.cli.render.terminal import columns, print_lines
 from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest
 
@@ -29,7 +29,10 @@ hold_commands = command_group("Pause and resume calls to participants.")
 
 
 @hold_commands.command()
-def place(scope: Scope, name: Target = "", *, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
+@run_async
+async def place(
+    scope: Scope, name: Target = "", *, reason: Reason, coordinator: Coordinator = DEFAULT_COORDINATOR
+) -> None:
     """Pause calls on every node. Held calls spend no retry budget, but saga timeouts keep running.
 
     If the target already has a hold, the command says whose it is and exits with 1.
@@ -41,9 +44,10 @@ def place(scope: Scope, name: Target = "", *, reason: Reason, coordinator: Coord
         claimed_actor=login_name(),
         request_id=uuid4().hex,
     )
-    hold = call(coordinator, lambda api: api.operator.PlaceHold, request).hold
-    typer.echo(f"{_subject(hold)} is on hold since {instant(hold.create_time)}: {cut(hold.reason, 512)}")
-    _warn_of_unmatched(coordinator, [hold])
+    async with connect(coordinator) as api:
+        hold = (await api.call(api.operator.PlaceHold, request)).hold
+        typer.echo(f"{_subject(hold)} is on hold since {instant(hold.create_time)}: {cut(hold.reason, 512)}")
+        await _warn_of_unmatched(api, [hold])
     typer.echo(f"next: `amends hold release {_subject(hold)}`", err=True)
 
 
@@ -65,28 +69,25 @@ def release(
 
 
 @hold_commands.command("list")
-def list_holds(
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+@run_async
+async def list_holds(
+    as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List the active holds, oldest first."""
-    response = call(coordinator, lambda api: api.operator.ListHolds, ListHoldsRequest())
-    if as_json:
-        typer.echo(MessageToJson(response, always_print_fields_with_no_presence=True))
-    elif response.holds:
-        print_lines(columns(["HOLD", "SINCE", "BY", "REASON"], [*map(_cells, response.holds)]))
-        _warn_of_unmatched(coordinator, response.holds)
-    else:
-        typer.echo("no holds", err=True)
-
-
-async def _unmatched(coordinator: str, holds: Sequence[Hold]) -> list[Hold]:
     async with connect(coordinator) as api:
-        return await unmatched_holds(api, holds)
+        response = await api.call(api.operator.ListHolds, ListHoldsRequest())
+        if as_json:
+            typer.echo(MessageToJson(response, always_print_fields_with_no_presence=True))
+        elif response.holds:
+            print_lines(columns(["HOLD", "SINCE", "BY", "REASON"], [*map(_cells, response.holds)]))
+            await _warn_of_unmatched(api, response.holds)
+        else:
+            typer.echo("no holds", err=True)
 
 
-def _warn_of_unmatched(coordinator: str, holds: Sequence[Hold]) -> None:
-    for hold in asyncio.run(_unmatched(coordinator, holds)):
+async def _warn_of_unmatched(api: Connection, holds: Sequence[Hold]) -> None:
+    for hold in await unmatched_holds(api, holds):
         typer.echo(f"warning: the hold on {_subject(hold)} matches nothing; check the name", err=True)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
@@ -14,17 +13,15 @@ from rich.text import Text
 from amends._text.formats import LONGEST_NAME, LONGEST_WAIT, cut, instant, time_since
 from amends._text.inputs import clean
 from amends.cli.commands.definition_files import Includes, described_types
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect
-from amends.cli.operator.connection import MAX_PAGE_SIZE
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, call, connect, run_async
 from amends.cli.operator.failing import failing_heading
 from amends.cli.operator.filters import read_headers
 from amends.cli.operator.queues import slot_holders
-from amends.cli.options import command_group, trimmed, user_path
+from amends.cli.options import AsJson, command_group, trimmed, user_path
 from amends.cli.render.terminal import BAD, QUIET, columns, print_lines
 from amends.v1.operator_service_pb2 import FailingMethod, GetQueueStatisticsRequest, QueueStatistics, SlotHolder
 from amends.v1.registry_service_pb2 import (
     DeregisterParticipantRequest,
-    ListParticipantsRequest,
     ListParticipantsResponse,
     Participant,
     RegisterParticipantRequest,
@@ -115,12 +112,15 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
 
 
 @participant_commands.command("list")
-def list_participants(
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+@run_async
+async def list_participants(
+    as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List participants, one line per instance."""
-    participants = asyncio.run(_fetch_all(coordinator))
+    async with connect(coordinator) as api:
+        participants = await api.participants()
+
     if as_json:
         shown = ListParticipantsResponse(participants=participants)
         typer.echo(MessageToJson(shown, always_print_fields_with_no_presence=True))
@@ -134,7 +134,7 @@ def list_participants(
 
 @participant_commands.command()
 def queues(
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Show failing steps and functions, and the calls that wait.
@@ -193,20 +193,17 @@ def _holder_row(holder: SlotHolder) -> list[Text]:
 
 
 @participant_commands.command()
-def remove(name: Name, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
+@run_async
+async def remove(name: Name, coordinator: Coordinator = DEFAULT_COORDINATOR) -> None:
     """Remove a static participant. Sagas that need it wait as if it were down."""
-    existed = any(participant.name == name for participant in asyncio.run(_fetch_all(coordinator)))
-    call(coordinator, lambda api: api.registry.DeregisterParticipant, DeregisterParticipantRequest(name=name))
+    async with connect(coordinator) as api:
+        existed = any(participant.name == name for participant in await api.participants())
+        await api.call(api.registry.DeregisterParticipant, DeregisterParticipantRequest(name=name))
+
     if existed:
         typer.echo(f"participant {cut(name, LONGEST_NAME)} removed")
     else:
         typer.echo(f"there is no participant {cut(name, LONGEST_NAME)}; nothing was changed", err=True)
-
-
-async def _fetch_all(coordinator: str) -> list[Participant]:
-    async with connect(coordinator) as api:
-        pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest(page_size=MAX_PAGE_SIZE))
-        return [participant async for page in pages for participant in page.participants]
 
 
 def _rows(participant: Participant) -> Iterator[list[Text]]:

@@ -1,15 +1,14 @@
 """The `amends saga purge` command."""
 
-import asyncio
 from typing import Annotated
 
 import typer
 
 from amends._text.formats import cut
 from amends.cli.bulk import IdOrFilters, Rate, apply_and_report, names_of, require_id_or_filters
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect, run_async
 from amends.cli.operator.bulk import DEFAULT_RATE_PER_S
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.errors import UsageError
 from amends.cli.operator.purges import BulkPurge
 from amends.cli.options import Reason, login_name, with_filters
 from amends.v1.operator_service_pb2 import PurgeSagaRequest
@@ -22,7 +21,8 @@ WHAT_REMAINS = (
 
 
 @with_filters
-def purge(
+@run_async
+async def purge(
     filters: ListSagasRequest,
     *,
     context: typer.Context,
@@ -43,16 +43,6 @@ def purge(
     require_id_or_filters(context, saga_id, filters)
     command = PurgeSagaRequest(reason=reason, claimed_actor=login_name(), validate_only=dry_run or not yes)
 
-    has_refusals = asyncio.run(_purge(coordinator, command, saga_id, filters, rate=rate))
-    if not (yes or dry_run):
-        raise CommandError("A purge cannot be undone. Check the counts, then add --yes.", exit_code=USAGE)
-    raise typer.Exit(1 if has_refusals else 0)
-
-
-async def _purge(
-    coordinator: str, command: PurgeSagaRequest, saga_id: str | None, filters: ListSagasRequest, *, rate: float
-) -> bool:
-    """Return whether the coordinator refused a saga."""
     async with connect(coordinator) as api:
         run = BulkPurge(api, command, rate_per_s=rate)
         await run.select(await run.matching_ids(filters) if saga_id is None else [saga_id])
@@ -67,4 +57,6 @@ async def _purge(
         applied = "would be purged" if command.validate_only else "purged"
         await apply_and_report(run, noun="sagas", applied=applied, skipped="already purged", refusal_limit=None)
     typer.echo(WHAT_REMAINS)
-    return bool(run.progress.refused)
+    if not (yes or dry_run):
+        raise UsageError("A purge cannot be undone. Check the counts, then add --yes.")
+    raise typer.Exit(1 if run.progress.refused else 0)

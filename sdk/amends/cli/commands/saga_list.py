@@ -1,14 +1,12 @@
 """The `amends saga list` command."""
 
-import asyncio
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect
-from amends.cli.operator.connection import Connection
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.connection import DEFAULT_COORDINATOR, Coordinator, connect, run_async
+from amends.cli.operator.errors import UsageError
 from amends.cli.options import (
     DEFAULT_LIMIT,
     with_filters,
@@ -19,12 +17,10 @@ from amends.v1.saga_service_pb2 import (
     ListSagasRequest,
 )
 
-if TYPE_CHECKING:
-    from amends.cli.operator.payloads import SagaEncoder
-
 
 @with_filters
-def list_sagas(
+@run_async
+async def list_sagas(
     filters: ListSagasRequest,
     *,
     limit: Annotated[
@@ -42,32 +38,28 @@ def list_sagas(
     a hold or in a queue that moves is not stalled.
     """
     if lists_all and limit:
-        raise CommandError("Give either --all or --limit.", exit_code=USAGE)
+        raise UsageError("Give either --all or --limit.")
     most = limit or (sys.maxsize if lists_all or as_json else DEFAULT_LIMIT)
     table = SagaTable(console(), shows_progress_time=filters.HasField("stalled_for"))
 
-    async def fetch() -> int:
-        async with connect(coordinator) as api:
-            count = 0
-            encoder = _json_encoder(api) if as_json else None
-            # The extra saga shows whether the limit has cut the list.
-            async for saga in api.newest_sagas(filters, most + 1):
-                count += 1
-                if count <= most and encoder:
-                    typer.echo(await encoder.encode(saga))
-                elif count <= most:
-                    table.add(saga)
-            return count
+    count = 0
+    async with connect(coordinator) as api:
+        encoder = None
+        if as_json:
+            from amends.cli.operator.payloads import SagaEncoder  # slow to import
 
-    count = asyncio.run(fetch())
+            encoder = SagaEncoder(api)
+
+        # The extra saga shows whether the limit has cut the list.
+        async for saga in api.newest_sagas(filters, most + 1):
+            count += 1
+            if count <= most and encoder:
+                typer.echo(await encoder.encode(saga))
+            elif count <= most:
+                table.add(saga)
+
     table.flush()
     if not count:
         typer.echo("no sagas match the filters" if filters.ByteSize() else "no sagas", err=True)
     elif count > most:
         typer.echo(f"these are the {'first' if filters.lock_name else 'newest'} {most}; --limit shows more", err=True)
-
-
-def _json_encoder(api: Connection) -> "SagaEncoder":
-    from amends.cli.operator.payloads import SagaEncoder  # slow to import
-
-    return SagaEncoder(api)

@@ -29,7 +29,7 @@ from amends._process.modules import is_existing_file, is_path, module_name, sear
 from amends._steps.python_steps.handlers import services_in
 from amends._steps.services import ServedService, function_services, services_of_class
 from amends.cli.commands.definition_files import read_definition
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.errors import CommandError, UsageError
 from amends.errors import DefinitionError, WrongMessageError
 from amends.participant._dry_import import ImportStopped
 from amends.v1.saga_definition_pb2 import SagaDefinition
@@ -144,15 +144,12 @@ def _built(source: str, saga: Saga[Any, Any]) -> Candidate:
 def _sagas(module: ModuleType, target: str, name: str) -> Iterator[tuple[str, Saga[Any, Any]]]:
     known = dict(_at_module_level(module))
     if not known:
-        raise CommandError(
+        raise UsageError(
             f"{target}: there is no amends.Saga at module level.",
             "Name a module that has one: MODULE or path/to/module.py.",
-            exit_code=USAGE,
         )
     if name and name not in known:
-        raise CommandError(
-            f"{target}: {name!r} is not an amends.Saga; the module has: {', '.join(sorted(known))}.", exit_code=USAGE
-        )
+        raise UsageError(f"{target}: {name!r} is not an amends.Saga; the module has: {', '.join(sorted(known))}.")
     yield from ((attribute, saga) for attribute, saga in known.items() if name in ("", attribute))
 
 
@@ -176,21 +173,19 @@ def _imported(place: str) -> ModuleType:
     except BUILDER_ERRORS:
         raise
     except SystemExit as error:
-        raise CommandError(
-            *_import_failure(place, f"it ended the process (exit {error.code})"), exit_code=USAGE
-        ) from error
+        raise UsageError(*_import_failure(place, f"it ended the process (exit {error.code})")) from error
     except ModuleNotFoundError as error:
-        raise CommandError(*_missing_module(place, error), exit_code=USAGE) from error
+        raise UsageError(*_missing_module(place, error)) from error
     except ImportError as error:
-        raise CommandError(*_missing_name(f"{place}{_line(error, place)}", error), exit_code=USAGE) from error
+        raise UsageError(*_missing_name(f"{place}{_line(error, place)}", error)) from error
     except Exception as error:
         # Early releases of Python 3.11 raise ValueError for the null bytes of a UTF-16 file.
         if isinstance(error, SyntaxError) or "source code string cannot contain null bytes" in str(error):
             hint = ["Save the file as UTF-8."] if re.search("null bytes|utf-8", str(error), re.IGNORECASE) else []
-            raise CommandError(f"{place} can't be imported: {error}", *hint, exit_code=USAGE) from error
+            raise UsageError(f"{place} can't be imported: {error}", *hint) from error
 
         reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-        raise CommandError(*_import_failure(f"{place}{_line(error, place)}", reason), exit_code=USAGE) from error
+        raise UsageError(*_import_failure(f"{place}{_line(error, place)}", reason)) from error
 
 
 def _imported_with_django(place: str) -> ModuleType:
@@ -244,16 +239,14 @@ def _flush() -> None:
 def _require_target(place: str) -> None:
     path = Path(place)
     if os.path.isdir(path) and (is_path(place) or not place.strip(".")):  # noqa: PTH112 - Path raises for long names
-        raise CommandError(
-            f"{place or '.'} is a folder.",
-            "Name a file in it, or a module: path/to/module.py or package.module.",
-            exit_code=USAGE,
+        raise UsageError(
+            f"{place or '.'} is a folder.", "Name a file in it, or a module: path/to/module.py or package.module."
         )
     if is_path(place) and not is_existing_file(place):
-        raise CommandError(f"no such file: {place}", exit_code=USAGE)
+        raise UsageError(f"no such file: {place}")
     suffix = path.suffix.lower()
     if suffix != ".py" and is_existing_file(place) and (suffix or is_path(place)):
-        raise CommandError(f"{place} is not a Python module. {FORMATS}", exit_code=USAGE)
+        raise UsageError(f"{place} is not a Python module. {FORMATS}")
 
 
 def _imported_file(path: Path) -> ModuleType:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from amends._protocol.definitions.child_sagas import descendants
@@ -11,7 +10,7 @@ from amends._warnings.entries.definitions import CHANGED_LOCKS, CHANGED_WAIT
 from amends.cli.connection import connect
 from amends.errors import PermissionDeniedError
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagaDefinitionsRequest, ListSagasRequest
+from amends.v1.saga_service_pb2 import ListSagasRequest
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
@@ -45,11 +44,10 @@ async def with_version_warnings(definitions: Sequence[Checked], address: str) ->
 
 async def stored_definitions(api: Connection) -> list[SagaDefinition]:
     """Return every version without its descriptors, newest first. Only a viewer gets any."""
-    stored: list[SagaDefinition] = []
-    with suppress(PermissionDeniedError):
-        async for page in api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100)):
-            stored += page.definitions
-    return stored
+    try:
+        return await api.definitions()
+    except PermissionDeniedError:
+        return []
 
 
 async def _running_versions(
@@ -63,9 +61,7 @@ async def _running_versions(
             continue
         is_replaced = old is versions[0] and not is_registered
         if is_replaced or await _has_unfinished_sagas(api, old):
-            request = GetSagaDefinitionRequest(name=old.name, version=old.version)  # A list omits the descriptors.
-            response = await api.call(api.sagas.GetSagaDefinition, request)
-            yield response.definition
+            yield await api.definition(old.name, old.version)  # A list omits the descriptors.
 
 
 def _warnings(old: SagaDefinition, new: SagaDefinition) -> Iterator[DefinitionWarning]:

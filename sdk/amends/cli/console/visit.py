@@ -19,8 +19,6 @@ from amends.cli.operator.bulk import Job
 from amends.cli.operator.connection import Connection
 from amends.errors import CoordinatorUnavailableError, UnauthenticatedError
 from amends.v1.operator_service_pb2 import GetCallerRequest, GetCallerResponse
-from amends.v1.saga_definition_pb2 import SagaDefinition
-from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 MAX_FORM_BYTES = 4 << 20
 KEPT_JOBS = 20
@@ -124,10 +122,6 @@ class Visit:
 
         self.caller = caller
         return True
-
-    async def definition(self, name: str, version: str) -> SagaDefinition:
-        request = GetSagaDefinitionRequest(name=name, version=version)
-        return (await self.api.call(self.api.sagas.GetSagaDefinition, request)).definition
 
     def url(self, path: str = "", **changes: str) -> str:
         """Return a URL with this request's query. An empty value removes a parameter."""

@@ -13,14 +13,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 import grpc
 
 from amends import errors
 from amends._client.connection.channel import Backoff
 from amends._text.formats import micros
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.connection import Connection
+from amends.cli.operator.errors import UsageError
 from amends.v1.operator_service_pb2 import (
     DeadLetterGroup,
     ListAuditEntriesRequest,
@@ -28,7 +29,6 @@ from amends.v1.operator_service_pb2 import (
     ResolveDeadLetterRequest,
     RetryDeadLetterRequest,
 )
-from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_pb2 import DeadLetter
 
 DEFAULT_RATE_PER_S = 50.0
@@ -56,21 +56,6 @@ _FATAL = (
 )
 
 
-class Caller(Protocol):
-    """A connection to the coordinator, such as a `Transport`."""
-
-    spare_count: int
-
-    @property
-    def channel(self) -> grpc.aio.Channel: ...
-
-    async def call_once(
-        self, rpc: grpc.aio.UnaryUnaryMultiCallable[Request, Response], request: Request, *, timeout_s: float | None
-    ) -> Response:
-        """Make one attempt, and raise `CoordinatorError` if it fails. A timeout of None means the default."""
-        ...
-
-
 @dataclass(slots=True)
 class BulkProgress:
     """The counts of a run. `skipped` commands had nothing left to do. `refused` maps ids to errors."""
@@ -89,7 +74,7 @@ class PacedRun(ABC):
     """Sends commands for a list of sagas at a limited rate. A subclass fills the list and sets `progress.total`.
 
     Args:
-        caller: The connection.
+        api: The connection.
         rate_per_s: The maximum number of commands per second.
 
     Raises:
@@ -98,18 +83,17 @@ class PacedRun(ABC):
 
     concurrency = CONCURRENCY
 
-    def __init__(self, caller: Caller, *, rate_per_s: float) -> None:
+    def __init__(self, api: Connection, *, rate_per_s: float) -> None:
         if not 0 < rate_per_s < math.inf:
-            raise CommandError(f"Cannot start: the rate must be a positive number, got {rate_per_s}.", exit_code=USAGE)
-        self._caller = caller
-        self._operator = OperatorServiceStub(caller.channel)
+            raise UsageError(f"Cannot start: the rate must be a positive number, got {rate_per_s}.")
+        self._api = api
         self._interval_s = 1 / rate_per_s
         self._next_s = 0.0
         self._pacing = asyncio.Lock()
         self._saga_ids: list[str] = []
         self.progress = BulkProgress()
 
-    async def apply(self, on_progress: Callable[[BulkProgress], None] = lambda _: None) -> BulkProgress:
+    async def apply(self, on_progress: Callable[[], None] = lambda: None) -> BulkProgress:
         """Send the command for each selected saga, in order. Cancel the task to stop.
 
         Raises:
@@ -125,10 +109,10 @@ class PacedRun(ABC):
             raise failures.exceptions[0] from None
         return self.progress
 
-    async def _work(self, sagas: Iterator[str], on_progress: Callable[[BulkProgress], None]) -> None:
+    async def _work(self, sagas: Iterator[str], on_progress: Callable[[], None]) -> None:
         for saga_id in sagas:
             await self._apply_to(saga_id)
-            on_progress(self.progress)
+            on_progress()
 
     @abstractmethod
     async def _apply_to(self, saga_id: str) -> None:
@@ -167,10 +151,10 @@ class PacedRun(ABC):
         loop = asyncio.get_running_loop()
         backoff = Backoff()
         end_s = loop.time() + (OUTAGE_LIMIT_S if self.progress.total else CONNECT_LIMIT_S)
-        spare_count = self._caller.spare_count
+        spare_count = self._api.spare_count
         while True:
             try:
-                return await self._caller.call_once(rpc, request, timeout_s=timeout_s)
+                return await self._api.call_once(rpc, request, timeout_s=timeout_s)
             except errors.CoordinatorUnavailableError as error:
                 if loop.time() >= end_s and spare_count <= 0:
                     raise
@@ -187,8 +171,8 @@ class BulkRun(PacedRun):
     number of matching dead letters that `select` left out because their sagas were terminated.
     """
 
-    def __init__(self, caller: Caller, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
-        super().__init__(caller, rate_per_s=rate_per_s)
+    def __init__(self, api: Connection, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
+        super().__init__(api, rate_per_s=rate_per_s)
         self._command = command
         self._by_saga: dict[str, list[str]] = {}
         self.terminated_count = 0
@@ -207,7 +191,7 @@ class BulkRun(PacedRun):
         left_out = reason_left_out(filters, is_retry=isinstance(self._command, RetryDeadLetterRequest))
         groups: list[DeadLetterGroup] = []
         while True:
-            page = await self._call(self._operator.ListDeadLetters, request)
+            page = await self._call(self._api.operator.ListDeadLetters, request)
             # Only the first page has groups, and they count the dead letters of all pages.
             groups += page.groups
 
@@ -264,9 +248,9 @@ class BulkRun(PacedRun):
         await self._pace()
         try:
             if isinstance(request, RetryDeadLetterRequest):
-                await self._call(self._operator.RetryDeadLetter, request, outages=outages)
+                await self._call(self._api.operator.RetryDeadLetter, request, outages=outages)
             else:
-                await self._call(self._operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S, outages=outages)
+                await self._call(self._api.operator.ResolveDeadLetter, request, RESOLVE_TIMEOUT_S, outages=outages)
         except errors.CoordinatorError as error:
             if _is_fatal(error):
                 raise
@@ -278,7 +262,7 @@ class BulkRun(PacedRun):
 
     async def _is_audited(self, command: Command) -> bool:
         saga_id, _, _ = command.dead_letter_id.partition("/")
-        log = await self._call(self._operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga_id))
+        log = await self._call(self._api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga_id))
         applied = {(entry.dead_letter_id, entry.reason) for entry in log.audit_entries}
         return (command.dead_letter_id, command.reason) in applied
 

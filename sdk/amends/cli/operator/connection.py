@@ -11,9 +11,11 @@ from amends._client.connection.credentials import Credentials
 from amends._client.rpc.transport import Timeouts, Transport, matching_sagas
 from amends.errors import CoordinatorUnavailableError
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.registry_service_pb2 import ListParticipantsRequest, Participant
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
+from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Saga
-from amends.v1.saga_service_pb2 import ListSagasRequest
+from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagaDefinitionsRequest, ListSagasRequest
 
 CALL_TIMEOUT_S = 10.0
 MAX_PAGE_SIZE = 1_000
@@ -41,6 +43,20 @@ class Connection(Transport):
                 limit -= 1
                 if limit <= 0:
                     return
+
+    async def definition(self, name: str, version: str = "") -> SagaDefinition:
+        """Fetch a version of a definition, or else its default version."""
+        response = await self.call(self.sagas.GetSagaDefinition, GetSagaDefinitionRequest(name=name, version=version))
+        return response.definition
+
+    async def definitions(self) -> list[SagaDefinition]:
+        """Fetch every version of every definition, newest first. They have no descriptors."""
+        pages = self.pages(self.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100))
+        return [definition async for page in pages for definition in page.definitions]
+
+    async def participants(self) -> list[Participant]:
+        pages = self.pages(self.registry.ListParticipants, ListParticipantsRequest(page_size=MAX_PAGE_SIZE))
+        return [participant async for page in pages for participant in page.participants]
 
     def _retry_limit_s(self, error: CoordinatorUnavailableError) -> float:
         return CALL_TIMEOUT_S if error.reason in RETRIED_REASONS else super()._retry_limit_s(error)

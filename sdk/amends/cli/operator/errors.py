@@ -12,9 +12,13 @@ class CommandError(Exception):
     """A command failed. The lines give the cause and the next step. Control characters in them are escaped."""
 
     def __init__(self, *lines: str, exit_code: int = 1) -> None:
-        super().__init__(_escape_lines("\n".join(lines)))
+        text = "\n".join(lines)
+        super().__init__("\n".join(map(escape, text.split("\n"))))
         self.exit_code = exit_code
 
 
-def _escape_lines(text: str) -> str:
-    return "\n".join(map(escape, text.split("\n")))
+class UsageError(CommandError):
+    """The arguments are unusable."""
+
+    def __init__(self, *lines: str) -> None:
+        super().__init__(*lines, exit_code=USAGE)

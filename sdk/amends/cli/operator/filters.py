@@ -17,7 +17,7 @@ from amends._client.filters import SAGA_FILTERS, Kind, option_name, states_named
 from amends._text.formats import cut, parse_enum, some_of
 from amends._text.inputs import as_rfc3339, clean, parse_seconds
 from amends.cli.operator.connection import Connection
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.errors import USAGE, CommandError, UsageError
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest
 from amends.v1.saga_pb2 import DeadLetter, Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
@@ -53,7 +53,7 @@ def _set_filter(request: ListSagasRequest, name: str, value: Any, now: datetime)
     elif name == "lock":
         request.lock_name, request.lock_value = _read_lock(value)
     elif name == "parent" and not clean(value):
-        raise CommandError("Invalid --parent: the id is empty.", exit_code=USAGE)
+        raise UsageError("Invalid --parent: the id is empty.")
     elif kind is Kind.TIME:
         time = getattr(request, field)
         time.FromDatetime(read_instant(option, value, now))
@@ -70,7 +70,7 @@ def _read_lock(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     value = _read_value(value)
     if not name.strip() or (equals and not value):
-        raise CommandError(f"Invalid --lock {cut(text)!r}: expected NAME=VALUE or NAME.", exit_code=USAGE)
+        raise UsageError(f"Invalid --lock {cut(text)!r}: expected NAME=VALUE or NAME.")
     return name.strip(), value
 
 
@@ -132,7 +132,7 @@ def read_enum(option: str, kind: EnumDescriptor, text: str) -> Any:
     try:
         return parse_enum(kind, clean(text))
     except ValueError as error:
-        raise CommandError(f"Invalid {option}: {error}.", exit_code=USAGE) from error
+        raise UsageError(f"Invalid {option}: {error}.") from error
 
 
 def read_enums(option: str, kind: EnumDescriptor, texts: Iterable[str]) -> list[Any]:
@@ -182,7 +182,7 @@ def read_timeout(text: str | None) -> Duration | None:
         return None
     length = _duration(clean(text))
     if not length or not timedelta(milliseconds=1) <= length <= timedelta(hours=1):
-        raise CommandError(f"Invalid --timeout {cut(text)!r}: expected a duration from 1ms to 1h.", exit_code=USAGE)
+        raise UsageError(f"Invalid --timeout {cut(text)!r}: expected a duration from 1ms to 1h.")
     timeout = Duration()
     timeout.FromTimedelta(length)
     return timeout

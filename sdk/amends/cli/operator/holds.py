@@ -6,18 +6,15 @@ from collections.abc import Sequence
 
 from amends.cli.operator.connection import Connection
 from amends.v1.operator_service_pb2 import Hold
-from amends.v1.registry_service_pb2 import ListParticipantsRequest
-from amends.v1.saga_service_pb2 import ListSagaDefinitionsRequest, ListSagasRequest
+from amends.v1.saga_service_pb2 import ListSagasRequest
 
 
 async def participant_names(api: Connection) -> set[str]:
-    pages = api.pages(api.registry.ListParticipants, ListParticipantsRequest())
-    return {participant.name async for page in pages for participant in page.participants}
+    return {participant.name for participant in await api.participants()}
 
 
 async def definition_names(api: Connection) -> set[str]:
-    pages = api.pages(api.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest())
-    return {definition.name async for page in pages for definition in page.definitions}
+    return {definition.name for definition in await api.definitions()}
 
 
 async def unmatched_holds(api: Connection, holds: Sequence[Hold]) -> list[Hold]:

@@ -19,7 +19,6 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import EncodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from amends._client.rpc.transport import Transport
 from amends._payloads.any_json import UNDECODABLE, UNPRINTABLE, dump_json, payload_json, unpacked
 from amends._payloads.class_json import mark_parsed, proto_json
 from amends._payloads.json_checks import fill_message
@@ -27,6 +26,7 @@ from amends._payloads.protos.descriptors import new_pool
 from amends._protocol.definitions.step_forms import Form, form_of
 from amends._protocol.saga_functions import signal_of
 from amends._text.inputs import clean, expand_home
+from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import CommandError
 from amends.cli.operator.functions import Details
 from amends.cli.operator.json_input import load_json, parse_json
@@ -34,10 +34,8 @@ from amends.cli.operator.labels import is_launch, is_reply
 from amends.cli.operator.python_text import field_texts, is_python, one_line, python_text
 from amends.errors import CoordinatorError, DefinitionError
 from amends.v1.operator_service_pb2 import AuditEntry, ListAuditEntriesRequest
-from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import DIRECTION_ACTION, DeadLetter, Intent, Saga
-from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest
 
 REGISTER_AGAIN = "Register the definition again."
 FILE_LIMIT_BYTES = 256 << 20
@@ -144,7 +142,7 @@ def pack_payload(
     return payload
 
 
-async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: Json) -> Any:
+async def pack_response(api: Connection, saga: Saga, letter: DeadLetter, value: Json) -> Any:
     """Convert decoded JSON to the response of a parked action."""
     if letter.direction != DIRECTION_ACTION:
         raise CommandError("--response applies only to the dead letter of an action. Leave it out.")
@@ -152,8 +150,8 @@ async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: J
         raise CommandError("This step makes no call.", "Leave --response out, or use `amends saga signal` for a wait.")
 
     name, version = step_definitions(saga).get(letter.step, (saga.definition_name, saga.definition_version))
-    request = GetSagaDefinitionRequest(name=name, version=version)
-    definition = (await api.call(api.sagas.GetSagaDefinition, request)).definition
+    definition = await api.definition(name, version)
+
     if saga.client_driven and not letter.method:  # an effect's response is the request of its compensation
         return pack_payload(definition, value, request_of=definition.steps[0].compensation.method)
     if saga.function and is_launch(letter):
@@ -170,7 +168,7 @@ async def pack_response(api: Transport, saga: Saga, letter: DeadLetter, value: J
 class SagaEncoder:
     """Encodes sagas as JSON and fetches each definition's types once. An undecodable payload is shown as base64."""
 
-    def __init__(self, api: Transport) -> None:
+    def __init__(self, api: Connection) -> None:
         self._api = api
         self._pools: dict[tuple[str, str], DescriptorPool] = {}
 
@@ -207,7 +205,7 @@ class SagaEncoder:
         return [entry for entry in entries if entry.verb == "RerunSaga"]
 
     async def _audit_entries(self, saga_id: str) -> Sequence[AuditEntry]:
-        list_entries = OperatorServiceStub(self._api.channel).ListAuditEntries
+        list_entries = self._api.operator.ListAuditEntries
         with suppress(CoordinatorError):
             return (await self._api.call(list_entries, ListAuditEntriesRequest(saga_id=saga_id))).audit_entries
         return ()
@@ -257,10 +255,8 @@ class SagaEncoder:
 
     async def _pool(self, name: str, version: str) -> DescriptorPool:
         if (name, version) not in self._pools:
-            request = GetSagaDefinitionRequest(name=name, version=version)
             with suppress(CoordinatorError, CommandError):
-                response = await self._api.call(self._api.sagas.GetSagaDefinition, request)
-                self._pools[name, version] = pool_of(response.definition)
+                self._pools[name, version] = pool_of(await self._api.definition(name, version))
         return self._pools.get((name, version)) or DescriptorPool()
 
 

@@ -27,7 +27,6 @@ class BulkPurge(PacedRun):
 
     def __init__(self, api: Connection, command: PurgeSagaRequest, *, rate_per_s: float) -> None:
         super().__init__(api, rate_per_s=rate_per_s)
-        self._api = api
         self._command = command
         self._checks: dict[str, PurgeSagaResponse | CoordinatorError] = {}
         self._source_ids: set[str] = set()
@@ -87,4 +86,4 @@ class BulkPurge(PacedRun):
         request = deepcopy(self._command)
         request.saga_id = saga_id
         request.validate_only = validate_only
-        return await self._call_for_saga(self._operator.PurgeSaga, request)
+        return await self._call_for_saga(self._api.operator.PurgeSaga, request)

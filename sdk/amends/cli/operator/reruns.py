@@ -17,13 +17,13 @@ from typing import NamedTuple
 import grpc
 
 from amends._client.filters import NO_STEP
-from amends.cli.operator.bulk import CONCURRENCY, DEFAULT_RATE_PER_S, PAGE_SIZE, Caller, PacedRun
-from amends.cli.operator.errors import USAGE, CommandError
+from amends.cli.operator.bulk import CONCURRENCY, DEFAULT_RATE_PER_S, PAGE_SIZE, PacedRun
+from amends.cli.operator.connection import Connection
+from amends.cli.operator.errors import UsageError
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import RerunSagaRequest, RerunSagaResponse
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest, WaitSagaRequest
-from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 LOCK_WAIT_S = 60.0
 """How long after its start a rerun keeps back the next one that shares a lock."""
@@ -79,10 +79,9 @@ class BulkRerun(PacedRun):
 
     concurrency = 1  # sagas that share a lock keep their order
 
-    def __init__(self, caller: Caller, command: RerunSagaRequest, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
-        super().__init__(caller, rate_per_s=rate_per_s)
+    def __init__(self, api: Connection, command: RerunSagaRequest, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
+        super().__init__(api, rate_per_s=rate_per_s)
         self._command = command
-        self._sagas = SagaServiceStub(caller.channel)
         self._checks: dict[str, RerunSagaResponse | CoordinatorError] = {}
         self._holders: dict[str, _Holder] = {}
 
@@ -113,20 +112,20 @@ class BulkRerun(PacedRun):
             check = self._checks.get(original.saga_id)
             if isinstance(check, RerunSagaResponse) and not check.started and check.rerun_saga_id not in listed_ids:
                 request = GetSagaRequest(saga_id=check.rerun_saga_id, allow_outline=True)
-                reruns.append((await self._call(self._sagas.GetSaga, request)).saga)
+                reruns.append((await self._call(self._api.sagas.GetSaga, request)).saga)
         return [rerun for rerun in reruns if rerun.given_up and rerun.state == Saga.STATE_COMPENSATED]
 
     async def _list(self, filters: ListSagasRequest) -> list[Saga]:
         """Return the matching sagas, oldest first."""
         if set(filters.states) - {Saga.STATE_COMPENSATED}:
-            raise CommandError("Invalid --state: only compensated sagas can be rerun.", exit_code=USAGE)
+            raise UsageError("Invalid --state: only compensated sagas can be rerun.")
         request = deepcopy(filters)
         request.states[:] = [Saga.STATE_COMPENSATED]
         request.page_size = PAGE_SIZE
 
         sagas: list[Saga] = []
         while True:
-            page = await self._call(self._sagas.ListSagas, request)
+            page = await self._call(self._api.sagas.ListSagas, request)
             sagas += page.sagas
             if not page.next_page_token:
                 return sorted(sagas, key=lambda saga: saga.create_time.ToNanoseconds())
@@ -211,7 +210,7 @@ class BulkRerun(PacedRun):
             left_s = max(holder.wait_end_s - asyncio.get_running_loop().time(), 0)
             request = WaitSagaRequest(saga_id=holder.saga_id)
             request.wait_timeout.FromTimedelta(timedelta(seconds=min(left_s + 0.001, POLL_S)))
-            saga = (await self._call(self._sagas.WaitSaga, request)).saga
+            saga = (await self._call(self._api.sagas.WaitSaga, request)).saga
             if saga.state in (Saga.STATE_COMMITTED, Saga.STATE_COMPENSATED):
                 return True
             if not left_s or saga.state == Saga.STATE_COMPENSATION_FAILED:
@@ -225,7 +224,7 @@ class BulkRerun(PacedRun):
         request.by_filter = True
         request.validate_only = validate_only
         request.check_version = check_version
-        return await self._call_for_saga(self._operator.RerunSaga, request)
+        return await self._call_for_saga(self._api.operator.RerunSaga, request)
 
 
 def why_unwanted(saga: Saga) -> Unwanted | None:

@@ -35,7 +35,6 @@ class BulkRetry(PacedRun):
 
     def __init__(self, api: Connection, command: RunSagaNowRequest, *, rate_per_s: float) -> None:
         super().__init__(api, rate_per_s=rate_per_s)
-        self._api = api
         self._command = command
         self._method = ""
         self._slots = asyncio.Semaphore(1)
@@ -81,7 +80,7 @@ class BulkRetry(PacedRun):
         await self._pace()
         request = RunSagaNowRequest(saga_id=before.saga_id, failed_calls_only=True)
         request.MergeFrom(self._command)
-        response = await self._call_for_saga(self._operator.RunSagaNow, request)
+        response = await self._call_for_saga(self._api.operator.RunSagaNow, request)
         if isinstance(response, CoordinatorError):
             return response
 

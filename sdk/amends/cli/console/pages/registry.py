@@ -25,7 +25,7 @@ async def definitions(visit: Visit) -> Response:
 
 
 async def definition(visit: Visit) -> Response:
-    registered = await visit.definition(visit.request.path_params["name"], visit.query.get("version", ""))
+    registered = await visit.api.definition(visit.request.path_params["name"], visit.query.get("version", ""))
     return visit.render("definition", definition=registered, nodes=layout(registered, Saga()))
 
 
@@ -54,11 +54,10 @@ async def participant_facts(visit: Visit) -> tuple[list[str], dict[str, str]]:
     """Return the self-registering participants that have no live instance, and all `Participant.function_names`."""
     offline: list[str] = []
     function_names: dict[str, str] = {}
-    async for page in visit.api.pages(visit.api.registry.ListParticipants, ListParticipantsRequest()):
-        for participant in page.participants:
-            function_names.update(participant.function_names)
-            if not participant.instances and not participant.HasField("connection"):
-                offline.append(participant.name)
+    for participant in await visit.api.participants():
+        function_names.update(participant.function_names)
+        if not participant.instances and not participant.HasField("connection"):
+            offline.append(participant.name)
     return offline, function_names
 
 

@@ -121,7 +121,7 @@ async def saga_detail(visit: Visit) -> Response:
     saga = await saga_reader.get(visit.request.path_params["id"])
     definition = SagaDefinition()
     if not saga.client_driven:
-        definition = await visit.definition(saga.definition_name, saga.definition_version)
+        definition = await visit.api.definition(saga.definition_name, saga.definition_version)
 
     encoder = SagaEncoder(api)
     audit = await api.call(api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga.saga_id))
