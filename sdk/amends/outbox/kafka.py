@@ -12,9 +12,11 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
+from collections import defaultdict
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 # ruff: noqa: E402 - the extra is checked before its libraries are imported
 from amends._process.extras import require_extra
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from amends._storage.outbox.event import Event
 
 T = TypeVar("T")
+_Report: TypeAlias = "asyncio.Future[Exception | None]"
+"""Gets the error of one message, or None once the brokers have acknowledged it."""
 
 POLL_S = 0.1
 METADATA_TIMEOUT_S = 0.5
@@ -143,7 +147,8 @@ class _Client:
     def __init__(self, config: dict[str, Any]) -> None:
         self._config = config
         self._last_error = "no broker answers. Check the servers and the setting security.protocol."
-        self._timed_out: list[tuple[str, Future[None]]] = []
+        self._timed_out: list[tuple[str, _Report]] = []
+        self._acknowledged: defaultdict[asyncio.AbstractEventLoop, list[_Report]] = defaultdict(list)
         self._producing = threading.Lock()  # keeps `produce` away from a producer that is closing
         self._producer: Future[Producer] = _uncancellable(Future())
         self._closed: Future[None] = _uncancellable(Future())
@@ -154,7 +159,7 @@ class _Client:
         if not self._producer.done():
             await asyncio.wrap_future(self._producer)
 
-        report: Future[None] = _uncancellable(Future())
+        report: _Report = asyncio.get_running_loop().create_future()
         on_delivery = partial(self._on_delivery, event.topic, report)
         headers: dict[str, Any] = message_headers(event, "amends-event-id")
         with self._producing:
@@ -166,7 +171,8 @@ class _Client:
                 )
             except KafkaException as problem:
                 on_delivery(problem.args[0], None)
-        await asyncio.wrap_future(report)
+        if (error := await report) is not None:
+            raise error
 
     def close(self) -> Future[None]:
         self.stopping = True
@@ -185,6 +191,7 @@ class _Client:
         try:
             while not self.stopping:
                 producer.poll(POLL_S)
+                self._report_acknowledged()
                 self._report_timeouts(producer)
         except Exception as problem:  # noqa: BLE001 - `poll` raises fatal errors, and those of the user's callbacks
             self._stop(problem)
@@ -194,8 +201,9 @@ class _Client:
                 producer.purge(blocking=False)
             producer.close()
         finally:
+            self._report_acknowledged()
             for _, report in self._timed_out:
-                report.set_exception(self._outage())
+                _send([report], self._outage())
             self._closed.set_result(None)
 
     def _stop(self, problem: Exception | str) -> None:
@@ -206,19 +214,25 @@ class _Client:
         if error.name() != "_ALL_BROKERS_DOWN":  # That error follows the one that has the cause.
             self._last_error = error.str()
 
-    def _on_delivery(self, topic: str, report: Future[None], error: KafkaError | None, _message: object) -> None:
+    def _on_delivery(self, topic: str, report: _Report, error: KafkaError | None, _message: object) -> None:
         if error is None:
-            report.set_result(None)
+            self._acknowledged[report.get_loop()].append(report)
         elif error.name() in TIMED_OUT:
             self._timed_out.append((topic, report))
         elif error.name() == "INVALID_PRODUCER_EPOCH":
             # Each failed message raises the epoch, which wraps to 0 after 15 bits. Only a new producer recovers.
             self._stop(error.str())
-            report.set_exception(self._outage())
+            _send([report], self._outage())
         elif error.name() in CLIENT_STOPPED:
-            report.set_exception(self._outage())
+            _send([report], self._outage())
         else:
-            report.set_exception(PublishError(f"Kafka refused the event for topic {topic!r}: {error.str()}"))
+            _send([report], PublishError(f"Kafka refused the event for topic {topic!r}: {error.str()}"))
+
+    def _report_acknowledged(self) -> None:
+        """Wake each event loop once for all the messages of a `poll`."""
+        for reports in self._acknowledged.values():
+            _send(reports, None)
+        self._acknowledged.clear()
 
     def _report_timeouts(self, producer: Producer) -> None:
         """Fail the events that have timed out. If a broker still answers, only their partitions are at fault."""
@@ -237,7 +251,7 @@ class _Client:
             refusal = PublishError(
                 f"Kafka did not acknowledge the event in time. Check the leaders and replicas of topic {topic!r}."
             )
-            report.set_exception(refusal if reachable else self._outage())
+            _send([report], refusal if reachable else self._outage())
 
     def _outage(self) -> PublisherUnavailableError:
         """Describe the last connection error. librdkafka may quote a part of a setting, so each word is redacted."""
@@ -247,6 +261,18 @@ class _Client:
                 for word in sorted(str(value).split(), key=len, reverse=True):
                     cause = cause.replace(word, "[redacted]")
         return PublisherUnavailableError(f"Cannot connect to Kafka: {cause}")
+
+
+def _send(reports: list[_Report], error: Exception | None) -> None:
+    """Complete reports of one event loop, from any thread."""
+
+    def complete() -> None:
+        for report in reports:
+            if not report.cancelled():
+                report.set_result(error)
+
+    with suppress(RuntimeError):  # The loop has closed.
+        reports[0].get_loop().call_soon_threadsafe(complete)
 
 
 def _uncancellable(future: Future[T]) -> Future[T]:
