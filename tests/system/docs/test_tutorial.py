@@ -129,6 +129,7 @@ def follow(terminal, page):
 
 @pytest.mark.timeout(400)
 def test_theatre_survives_crashes_serves_the_web_and_the_matrix_finds_its_bug(terminal):
+    follow(terminal, DOCS / "index.md")
     for page in pages("first-saga", "steps", "saga-functions", "failures", "application", "testing"):
         follow(terminal, page)
 
