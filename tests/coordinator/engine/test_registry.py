@@ -19,6 +19,7 @@ from amends_coordinator.engine.registry.errors import (
 from amends_coordinator.ports.ledger import LedgerUnavailableError
 from tests.coordinator.engine.registries import LEASE_US, Bench, announcement
 from tests.support.api.samples import SERVICE, other_file, scenario_files
+from tests.support.ledger.contents import registry_rows
 
 if TYPE_CHECKING:
     pass
@@ -230,7 +231,7 @@ async def test_expired_instances_are_deleted(bench: Bench) -> None:
     await bench.registry.announce(announcement(instance="i-1"))
     bench.clock.advance(2 * LEASE_US)
     await bench.registry.announce(announcement(instance="i-2"))
-    _, instances = await bench.ledger.participants()
+    _, instances = await registry_rows(bench.ledger)
     assert [row.instance_id for row in instances] == ["i-2"]
 
 

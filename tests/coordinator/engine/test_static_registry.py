@@ -19,6 +19,7 @@ from amends_coordinator.engine.registry.errors import (
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 from tests.coordinator.engine.registries import LEASE_US, Bench, announcement
 from tests.support.api.samples import SERVICE, files_of, other_file, scenario_files
+from tests.support.ledger.contents import registry_rows
 from typed.v1 import typed_pb2
 
 pytestmark = pytest.mark.unit
@@ -85,7 +86,7 @@ async def test_static_and_announced_participants_cannot_share_a_name(bench: Benc
 
     bench.clock.advance(LEASE_US)
     await bench.registry.put_static(static("shop"))
-    _, instances = await bench.ledger.participants()
+    _, instances = await registry_rows(bench.ledger)
     assert instances == []
 
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from amends_coordinator.core.model.added_steps import LAUNCH
@@ -38,8 +39,7 @@ IDLE_POLL_INTERVAL_S = 6 * 3_600.0
 """Applies while no saga has a due time."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LedgerWrite:
+class LedgerWrite(Struct, frozen=True, kw_only=True):
     """A saga after a write, and the intents that the write adds or updates."""
 
     saga: Saga
@@ -86,13 +86,13 @@ class WatchedLedger(MemoryLedger):
 
     async def _start(self, new: NewSaga) -> Started:
         write = LedgerWrite(saga=new.saga, intents=tuple(new.saga.intents))
-        return await self._around(write, lambda: super(WatchedLedger, self).start(new))
+        return await self._around(write, partial(super().start, new))
 
     async def append(self, write: Write) -> int:
         if self._only_records_report(write):  # A long step makes hundreds of these, and nothing acts on one.
             return await super().append(write)
         watched = LedgerWrite(saga=write.saga, intents=self._changed_calls(write))
-        return await self._around(watched, lambda: super(WatchedLedger, self).append(write))
+        return await self._around(watched, partial(super().append, write))
 
     def _changed_calls(self, write: Write) -> tuple[Intent, ...]:
         """Leave out a launch that only takes a typed status. A status must not change a timeline or a fault's point."""
@@ -115,7 +115,7 @@ class WatchedLedger(MemoryLedger):
 
     async def append_command(self, write: Write, audit: AuditEntry | None) -> int:
         watched = LedgerWrite(saga=write.saga, intents=self._changed_calls(write), verb=audit.verb if audit else "")
-        return await self._around(watched, lambda: super(WatchedLedger, self).append_command(write, audit))
+        return await self._around(watched, partial(super().append_command, write, audit))
 
     async def request_abort(
         self, saga_id: SagaId, *, failure: Failure, audit: AuditEntry, driver: int = 0
@@ -126,7 +126,7 @@ class WatchedLedger(MemoryLedger):
         watched = LedgerWrite(saga=stored.saga, intents=(), verb=audit.verb)
         return await self._around(
             watched,
-            lambda: super(WatchedLedger, self).request_abort(saga_id, failure=failure, audit=audit, driver=driver),
+            partial(super().request_abort, saga_id, failure=failure, audit=audit, driver=driver),
         )
 
     async def claim(

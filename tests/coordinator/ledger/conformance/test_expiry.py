@@ -11,6 +11,7 @@ from amends_coordinator.ports.ledger import NodeFencedError
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.holds import Hold, HoldKey, HoldScope
 from tests.support.ledger.commands import entry, letter, put
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.sagas import NODE, after, new, saga
 from tests.support.ledger.storage import opened
 
@@ -53,7 +54,7 @@ async def test_deleted_saga_leaves_nothing_and_its_id_runs_again(ledger):
     entries = (await ledger.list_audit_entries(None, limit=9, before=None)).entries
     assert [each.saga_id for each in entries] == [None, "young"]
     assert [each.saga.id for each in (await ledger.list_sagas(SagaFilter(), limit=9, before=None)).sagas] == ["young"]
-    assert await ledger.count_by_state() == {SagaState.COMMITTED: 1}
+    assert await count_by_state(ledger) == {SagaState.COMMITTED: 1}
 
     assert (await ledger.start(new(saga("old", time=after(200)), request="late"))).started
     assert not await ledger.delete_expired(["old"], written_before=CUTOFF), "a slower node spares the new saga"

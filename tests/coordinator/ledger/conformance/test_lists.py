@@ -10,6 +10,7 @@ from amends_coordinator.core.model.saga import NO_INTENTS
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.sagas import after, full, new, saga, stored, write
 
 pytestmark = [pytest.mark.conformance, pytest.mark.version_matrix]
@@ -21,7 +22,7 @@ async def test_empty_ledger_lists_nothing(ledger: Ledger) -> None:
     page = await ledger.list_sagas(ALL, limit=10, before=None)
     assert page.sagas == ()
     assert page.next is None
-    assert await ledger.count_by_state() == {}
+    assert await count_by_state(ledger) == {}
     assert await ledger.load(SagaId("order-1")) is None
 
 
@@ -62,7 +63,7 @@ async def test_state_filter_agrees_with_counts(ledger: Ledger) -> None:
     page = await ledger.list_sagas(chosen, limit=4, before=page.next)
     assert [each.saga.id for each in page.sagas] == ["order-1", "order-0"]
     assert page.next is None
-    assert await ledger.count_by_state() == dict.fromkeys(states, 3)
+    assert await count_by_state(ledger) == dict.fromkeys(states, 3)
 
 
 async def test_listed_saga_omits_only_intents(ledger: Ledger) -> None:

@@ -13,6 +13,7 @@ from amends_coordinator.core.model.ids import Instant, NodeId, SagaId
 from amends_coordinator.core.model.saga import NO_INTENTS, Failure, IndexedIntents, Saga
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ports.ledger import AuditEntry, InputHash, Ledger, NodeFencedError, StoredSaga
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.sagas import NODE, after, full, new, saga, stored, succeeded, write
 from tests.support.ledger.storage import LedgerStorage, opened
 
@@ -180,7 +181,7 @@ async def test_purged_saga_keeps_its_state(ledger: Ledger) -> None:
     """S8: a final state never changes."""
     await put(ledger, ended("order-1", time=after(9)))
     await ledger.purge(ended_before=LATER, limit=10)
-    assert await ledger.count_by_state() == {SagaState.COMMITTED: 1}
+    assert await count_by_state(ledger) == {SagaState.COMMITTED: 1}
 
 
 async def test_fenced_node_cannot_purge(storage: LedgerStorage) -> None:

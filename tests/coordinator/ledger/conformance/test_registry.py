@@ -12,6 +12,7 @@ from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
 from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
 from tests.support.ledger.commands import entry
+from tests.support.ledger.contents import registry_rows
 from tests.support.ledger.sagas import DEFINITION, after, new, saga
 
 pytestmark = pytest.mark.conformance
@@ -110,7 +111,7 @@ async def test_participants_and_their_instances(ledger: Ledger) -> None:
     renewed = replace(FIRST, lease_end_time=after(200), address="127.0.0.1:7103")
     await ledger.put_participant(changed, second)
     await ledger.put_participant(changed, renewed)
-    participants, instances = await ledger.participants()
+    participants, instances = await registry_rows(ledger)
 
     assert list(participants) == [replace(SHOP, name="bank"), replace(changed, created_time=after(1))]
     assert list(instances) == [replace(FIRST, participant="bank"), renewed, second]
@@ -120,7 +121,7 @@ async def test_an_instance_is_removed(ledger: Ledger) -> None:
     await ledger.put_participant(SHOP, FIRST)
     await ledger.remove_instance("shop", "a")
     await ledger.remove_instance("shop", "a")
-    participants, instances = await ledger.participants()
+    participants, instances = await registry_rows(ledger)
     assert list(participants) == [SHOP]
     assert list(instances) == []
 
@@ -130,7 +131,7 @@ async def test_a_participant_that_became_static_has_no_instances(ledger: Ledger)
     await ledger.put_participant(SHOP, FIRST)
     await ledger.put_participant(replace(static, connection=b"otherwise"), None)
     await ledger.put_participant(static, None)
-    participants, instances = await ledger.participants()
+    participants, instances = await registry_rows(ledger)
     assert list(participants) == [static]
     assert list(instances) == []
 
@@ -141,7 +142,7 @@ async def test_a_participant_is_removed_with_its_instances(ledger: Ledger) -> No
     await ledger.put_participant(bank, replace(FIRST, participant="bank"))
     await ledger.remove_participant("shop")
     await ledger.remove_participant("shop")
-    participants, instances = await ledger.participants()
+    participants, instances = await registry_rows(ledger)
     assert list(participants) == [bank]
     assert list(instances) == [replace(FIRST, participant="bank")]
 

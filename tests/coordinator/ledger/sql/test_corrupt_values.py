@@ -74,7 +74,6 @@ async def test_corrupt_value_affects_one_saga(tmp_path: Path, damage: str) -> No
     assert [stored.saga.id for stored in claimed] == ["fine", "good"]
     with pytest.raises(UnreadableSagaError, match="saga bad can't be read by this release"):
         await ledger.load(SagaId("bad"))
-    await ledger.count_by_state()
     listed = {stored.saga.id for stored in (await ledger.list_sagas(SagaFilter(), limit=10, before=None)).sagas}
     assert {"fine", "good"} <= listed
     (found,) = (await ledger.list_dead_letters(LetterFilter(), limit=10, after=None)).letters

@@ -17,6 +17,7 @@ from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.write.writer import EARLY_FLUSH_COUNT
 from amends_coordinator.ports.ledger import Write
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.databases import make_file, open_file
 from tests.support.ledger.sagas import advanced, after, new, saga, succeeded, write
 from tests.support.waiting import eventually_blocking
@@ -64,7 +65,7 @@ async def test_concurrent_sagas_share_transactions(ledger: SqlLedger) -> None:
     assert done.decisions - before.decisions == 64 * 4
     assert done.commits - before.commits <= 64
     assert done.largest_batch >= 16
-    assert await ledger.count_by_state() == {SagaState.COMMITTED: 64}
+    assert await count_by_state(ledger) == {SagaState.COMMITTED: 64}
 
 
 async def test_batch_size_is_bounded(ledger: SqlLedger) -> None:

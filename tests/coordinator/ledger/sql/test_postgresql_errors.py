@@ -27,6 +27,7 @@ from amends_coordinator.ports.ledger import (
     Write,
     WriteRefusedError,
 )
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.sagas import advanced, after, full, new, plan_of, saga, stored, write
 from tests.support.ledger.servers import SHORT_LEASE_S, FaultyDialect, ask, lose_response, open_server, times
 from tests.support.postgres import PostgresServer
@@ -337,7 +338,7 @@ async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: st
     with postgres.frozen():
         async with asyncio.timeout(20):
             results = await asyncio.gather(
-                ledger.append(decision), ledger.load(value.id), ledger.count_by_state(), return_exceptions=True
+                ledger.append(decision), ledger.load(value.id), count_by_state(ledger), return_exceptions=True
             )
 
             assert [type(result) for result in results] == [LedgerUnavailableError] * 3

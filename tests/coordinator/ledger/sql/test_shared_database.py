@@ -15,6 +15,7 @@ from amends_coordinator.ledger.factory import open_ledger, upgrade
 from amends_coordinator.ledger.sql import migrate, urls
 from amends_coordinator.ledger.sql.schema import REVISION
 from amends_coordinator.ports.ledger import LedgerError, LedgerLockedError, LedgerSchemaError, LedgerUnavailableError
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.sagas import NODE, plan_of
 from tests.support.ledger.servers import operator
 from tests.support.ledger.storage import assert_round_trip
@@ -167,7 +168,7 @@ async def test_schema_setting_isolates_a_ledger(postgres_database, schema):
     upgrade(postgres_database, schema=schema)
     async with opened(postgres_database) as public, opened(postgres_database, schema) as ledger:
         await assert_round_trip(ledger)
-        assert await public.count_by_state() == {}
+        assert await count_by_state(public) == {}
     assert "saga" in tables(postgres_database, schema)
 
 

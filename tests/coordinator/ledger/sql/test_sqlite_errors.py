@@ -28,6 +28,7 @@ from amends_coordinator.ports.ledger import (
     Write,
     WriteRefusedError,
 )
+from tests.support.ledger.contents import count_by_state
 from tests.support.ledger.databases import Fault, dialect, faulty, make_file, open_file, query
 from tests.support.ledger.sagas import DEFINITION, NODE, advanced, after, new, plan_of, saga, stored, write
 from tests.support.processes import spawn
@@ -285,7 +286,7 @@ async def test_cancelled_write_is_still_applied(tmp_path: Path) -> None:
     await asyncio.sleep(0)
     leaving.cancel()
     assert (await ledger.start(new(saga("order-2")))).started
-    assert await ledger.count_by_state() == {SagaState.RUNNING: 2}
+    assert await count_by_state(ledger) == {SagaState.RUNNING: 2}
     await ledger.close()
 
 

@@ -17,7 +17,7 @@ from amends_coordinator.core.model.links import Links
 from amends_coordinator.core.model.locks import DIGEST_LENGTH, Blocker
 from amends_coordinator.core.model.states import SagaState
 from amends_coordinator.ledger.sql.decode import is_valid_time
-from amends_coordinator.ledger.sql.membership import SLICE
+from amends_coordinator.ledger.sql.membership import slices
 from amends_coordinator.ledger.sql.schema import lock_check, saga, saga_lock
 from amends_coordinator.ports.ledger import StoredSaga
 
@@ -147,8 +147,8 @@ def _chain_ends(connection: Connection, blockers: dict[SagaId, list[Blocker]]) -
 
 def _blockers(connection: Connection, waiters: Sequence[SagaId]) -> dict[SagaId, list[Blocker]]:
     blockers = defaultdict[SagaId, list[Blocker]](list)
-    for start in range(0, len(waiters), SLICE):
-        rows = connection.execute(_BLOCKERS, {"ids": waiters[start : start + SLICE]})
+    for part in slices(waiters):
+        rows = connection.execute(_BLOCKERS, {"ids": part})
         for saga_id, lock_id, first_id, is_holder in rows:
             if first_id not in (None, saga_id):
                 blockers[saga_id].append(Blocker(lock_id, first_id, is_holder=bool(is_holder)))
@@ -158,9 +158,9 @@ def _blockers(connection: Connection, waiters: Sequence[SagaId]) -> dict[SagaId,
 def waiter_counts(connection: Connection, saga_ids: Sequence[SagaId]) -> dict[SagaId, int]:
     """Implement `StoredSaga.lock_waiter_count` for each of these sagas. Zeros may be omitted."""
     counts: dict[SagaId, int] = {}
-    for start in range(0, len(saga_ids), SLICE):
+    for part in slices(saga_ids):
         # Of a saga and the ancestors that wait for it, at most one has locks.
-        delayed = {saga_id: [saga_id] for saga_id in saga_ids[start : start + SLICE]}
+        delayed = {saga_id: [saga_id] for saga_id in part}
         while delayed:
             for blocker_id, count in _count_behind(connection, list(delayed)).items():
                 counts.update(dict.fromkeys(delayed[blocker_id], count))
@@ -177,8 +177,8 @@ def _count_behind(connection: Connection, saga_ids: Sequence[SagaId]) -> dict[Sa
 
     involved = [*saga_ids, *behind]
     successors = defaultdict[SagaId, set[SagaId]](set)
-    for start in range(0, len(involved), SLICE):
-        for saga_id, next_id in connection.execute(_SUCCESSORS, {"ids": involved[start : start + SLICE]}):
+    for part in slices(involved):
+        for saga_id, next_id in connection.execute(_SUCCESSORS, {"ids": part}):
             if next_id is not None:
                 successors[saga_id].add(next_id)
 
