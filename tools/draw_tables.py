@@ -37,6 +37,7 @@ from amends_coordinator.grpc_api.server import PUBLIC_SERVICES
 from amends_coordinator.settings import PREFIX, Settings
 from amends_coordinator.system import SystemClock
 from amends_coordinator.telemetry import names
+from amends_coordinator.telemetry.aggregation import LocalAggregates
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
 from bank.saga import transfer
 from control_flow.trip import trip
@@ -198,15 +199,40 @@ def _with_shared_options(text: str) -> str:
     return text + shared
 
 
+METRIC_LABELS: dict[str, tuple[str, ...]] = {
+    names.METRIC_STARTED: (names.LABEL_DEFINITION,),
+    names.METRIC_ENDED: (names.LABEL_DEFINITION, names.LABEL_OUTCOME),
+    names.METRIC_UNPROVEN: (names.LABEL_DEFINITION,),
+    names.METRIC_GIVEN_UP: (names.LABEL_DEFINITION, names.LABEL_REASON),
+    names.METRIC_RUN_FAILED: (names.LABEL_DEFINITION, names.LABEL_REASON),
+    names.METRIC_RUN_CONSECUTIVE_FAILURES: (names.LABEL_DEFINITION, names.LABEL_REASON),
+    names.METRIC_SIGNAL_UNTAKEN: (names.LABEL_DEFINITION,),
+    names.METRIC_HOLD_OLDEST_AGE: (names.LABEL_SCOPE,),
+    names.METRIC_LOCK_WAIT_OLDEST_AGE: (names.LABEL_LOCK,),
+    names.METRIC_RUNNING: (names.LABEL_STATE,),
+    names.METRIC_QUEUED: (names.LABEL_METHOD,),
+    names.METRIC_DURATION: (names.LABEL_DEFINITION, names.LABEL_OUTCOME),
+    names.METRIC_COMPENSATION_DURATION: (names.LABEL_DEFINITION,),
+    names.METRIC_DEAD_LETTER_OPENED: (names.LABEL_REASON,),
+    names.METRIC_CALL_DURATION: (names.LABEL_METHOD, names.LABEL_DIRECTION, names.LABEL_OUTCOME),
+    names.METRIC_API_ERRORS: (names.LABEL_METHOD, names.LABEL_REASON),
+    names.METRIC_IN_FLIGHT: (names.LABEL_PARTICIPANT,),
+    names.METRIC_QUEUE: (names.LABEL_PARTICIPANT,),
+    names.METRIC_TOTAL_LIMIT: (names.LABEL_PARTICIPANT, names.LABEL_LIMIT),
+    names.METRIC_TOTAL_USED: (names.LABEL_PARTICIPANT, names.LABEL_LIMIT),
+}
+"""An instrument does not declare its labels. A test compares these with what a node exports."""
+
+
 def metrics() -> str:
     """List the instruments that the coordinator creates."""
     meter = Mock(spec=Meter)
-    Metrics(meter, Gauges(SystemClock()))
+    Metrics(meter, Gauges(SystemClock()), LocalAggregates(enabled=False))
     rows: list[tuple[str, ...]] = []
     for factory, args, kwargs in meter.method_calls:
         given = inspect.signature(getattr(Meter, factory)).bind(meter, *args, **kwargs).arguments
         kind = factory.rpartition("_")[2] + (" (s)" if given.get("unit") == "s" else "")
-        labels = ", ".join(f"`{label}`" for label in names.LABELS.get(given["name"], ()))
+        labels = ", ".join(f"`{label}`" for label in METRIC_LABELS.get(given["name"], ()))
         rows.append((f"`{given['name']}`", kind, labels, given["description"]))
     return table(("Metric", "Type", "Labels", "Meaning"), sorted(rows))
 

@@ -16,8 +16,9 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
+import msgspec
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.message import DecodeError
 
@@ -35,50 +36,28 @@ from amends_coordinator.settings import SettingsError
 from amends_coordinator.telemetry import names
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.engine.registry.static_participants import StaticParticipants, StaticRequest
 
 
 FILE_LIMIT_BYTES = 1 << 20
-INT32 = range(-(2**31), 2**31)
+Int32 = Annotated[int, msgspec.Meta(ge=-(2**31), lt=2**31)]
 TABLE = "participants"
 TLS_KEYS = ("ca_file", "client_certificate_file", "client_key_file", "server_name")
 
 
-def _is_string(value: object) -> bool:
-    return isinstance(value, str)
-
-
-def _is_string_list(value: object) -> bool:
-    return isinstance(value, list) and all(isinstance(element, str) for element in cast("list[object]", value))
-
-
-def _is_string_table(value: object) -> bool:
-    if not isinstance(value, dict):
-        return False
-    return all(isinstance(element, str) for element in cast("dict[str, object]", value).values())
-
-
-def _is_number(value: object) -> bool:
-    return type(value) is int and value in INT32
-
-
-def _is_boolean(value: object) -> bool:
-    return isinstance(value, bool)
-
-
-KINDS: Mapping[str, tuple[str, Callable[[object], bool]]] = {
-    "target": ("a string", _is_string),
-    "services": ("a list of strings", _is_string_list),
-    "descriptors": ("a string", _is_string),
-    "headers": ("a table of strings", _is_string_table),
-    "token_file": ("a string", _is_string),
-    "capacity": ("an integer", _is_number),
-    "forward_baggage": ("true or false", _is_boolean),
-    "insecure": ("true or false", _is_boolean),
-    "tls": ("a table of strings, which may be empty", _is_string_table),
+KINDS: Mapping[str, tuple[str, Any]] = {
+    "target": ("a string", str),
+    "services": ("a list of strings", list[str]),
+    "descriptors": ("a string", str),
+    "headers": ("a table of strings", dict[str, str]),
+    "token_file": ("a string", str),
+    "capacity": ("an integer", Int32),
+    "forward_baggage": ("true or false", bool),
+    "insecure": ("true or false", bool),
+    "tls": ("a table of strings, which may be empty", dict[str, str]),
 }
 
 
@@ -143,10 +122,10 @@ class _TableParser:
             if key not in KINDS:
                 self._fault(key, f"unknown key; expected one of {', '.join(KINDS)}")
                 continue
-            expected, is_valid = KINDS[key]
-            if is_valid(value):
-                self._read(message, key, value)
-            else:  # the message omits the value, which may be a misplaced secret
+            expected, kind = KINDS[key]
+            try:
+                self._read(message, key, msgspec.convert(value, kind))
+            except msgspec.ValidationError:  # the message omits the value, which may be a misplaced secret
                 self._fault(key, f"must be {expected}")
         if self.faults:
             return None
@@ -255,17 +234,13 @@ class DeclaredParticipants:
         name = request.participant
         try:
             await self._statics.add(request)
-        except _EXPECTED as error:
-            self._log_once(name, str(error))
         except Exception as error:  # noqa: BLE001 - one participant must not stop the others
-            self._log_once(name, repr(error))
+            problem = str(error) if isinstance(error, _EXPECTED) else repr(error)
+            if self._last_errors.get(name) != problem:
+                self._last_errors[name] = problem
+                _log.warning(names.PARTICIPANT_NOT_ADDED, participant=name, error=problem)
         else:
             if final:
                 del self._pending[name]
             if self._last_errors.pop(name, None) is not None:
-                _log.warning(names.PARTICIPANT_ADDED, **{names.PARTICIPANT: name})
-
-    def _log_once(self, name: str, error: str) -> None:
-        if self._last_errors.get(name) != error:
-            self._last_errors[name] = error
-            _log.warning(names.PARTICIPANT_NOT_ADDED, **{names.PARTICIPANT: name, names.ERROR: error})
+                _log.warning(names.PARTICIPANT_ADDED, participant=name)

@@ -62,7 +62,7 @@ async def supervise(settings: Settings, run_node: RunNode, *, ready: Ready, stop
                 if stopping.is_set():
                     return code in (0, -signal.SIGTERM)  # A worker that is still loading has no signal handler.
 
-                _log.error(names.WORKER_EXITED, **{names.NODE: worker.node_name, names.ERROR: f"exit code {code}"})
+                _log.error(names.WORKER_EXITED, node=worker.node_name, error=f"exit code {code}")
                 if index in starting:
                     stopping.set()
                     return False

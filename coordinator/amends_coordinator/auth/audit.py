@@ -21,12 +21,8 @@ REMEMBERED_S = 86_400.0
 """A disclosure is recorded again after this time, because the id may by then belong to another saga."""
 
 
-def audit_entry(verb: str, actor: str, now: Instant, **details: object) -> AuditEntry:
-    """Return an entry that is about no saga."""
-    return _entry(verb, actor, now, None, details)
-
-
-def _entry(verb: str, actor: str, now: Instant, saga_id: str | None, details: dict[str, object]) -> AuditEntry:
+def audit_entry(verb: str, actor: str, now: Instant, saga_id: str = "", /, **details: object) -> AuditEntry:
+    """Return an entry, which is about no saga by default."""
     return AuditEntry(
         id=secrets.token_hex(16),
         saga_id=SagaId(saga_id) if saga_id else None,
@@ -84,4 +80,4 @@ class CallAudit(NamedTuple):
             self.log.seen[self.actor, saga_id] = True
 
     async def _write(self, saga_id: str, details: dict[str, object]) -> None:
-        await self.log.ledger.put_audit(_entry(self.verb, self.actor, self.log.clock.now(), saga_id, details))
+        await self.log.ledger.put_audit(audit_entry(self.verb, self.actor, self.log.clock.now(), saga_id, **details))

@@ -14,13 +14,13 @@ import json
 import math
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
 import jwt
 import requests
 from cachetools import LRUCache
+from msgspec import Struct
 
 from amends._network.tls.files import CredentialsError, WatchedFiles
 from amends._process.threads import to_thread
@@ -52,8 +52,7 @@ _PROBLEMS: dict[type[Exception], str] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Claims:
+class Claims(Struct, frozen=True):
     subject: str
     groups: frozenset[str]
     expires_s: float

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
-from amends_coordinator.definitions.protobuf.fields import is_map
+from amends_coordinator.definitions.protobuf.fields import field_values
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
@@ -76,14 +76,7 @@ def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the cl
         if field.GetOptions().debug_redact:
             _mask(message, field)
         elif field.message_type is not None:
-            items: Any
-            if is_map(field):
-                items = value.values()
-            elif field.is_repeated:
-                items = value
-            else:
-                items = [value]
-            for item in items:
+            for item in field_values(field, value):
                 if isinstance(item, Message):
                     redact(item, schema, depth + 1)
 

@@ -9,14 +9,11 @@ from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.runs import began_run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
-    from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.core.model.decision import Decision
-    from amends_coordinator.core.model.ids import Instant, StepName
+    from amends_coordinator.core.model.ids import Instant
     from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
-    from amends_coordinator.core.model.states import Direction
-    from amends_coordinator.ports.ledger import InstanceRow
     from amends_coordinator.ports.telemetry import Telemetry
     from amends_coordinator.telemetry.metrics import Metrics
     from amends_coordinator.telemetry.tracing import SagaTraces
@@ -35,6 +32,18 @@ class ExportingTelemetry:
         self._traces = traces
         self._error_logged = False
 
+        # These events have no metric and no span.
+        self.intent_moved = inner.intent_moved
+        self.call_not_sent = inner.call_not_sent
+        self.signal_ignored = inner.signal_ignored
+        self.saga_unreadable = inner.saga_unreadable
+        self.sagas_purged = inner.sagas_purged
+        self.sagas_deleted = inner.sagas_deleted
+        self.retention_failed = inner.retention_failed
+        self.participant_announced = inner.participant_announced
+        self.participant_unreadable = inner.participant_unreadable
+        self.participant_left = inner.participant_left
+
     def saga_started(self, saga: Saga) -> None:
         self._inner.saga_started(saga)
         self._safely(self._metrics.saga_started, saga)
@@ -52,9 +61,6 @@ class ExportingTelemetry:
         self._inner.saga_moved(saga)
         self._safely(self._metrics.saga_moved, saga)
 
-    def intent_moved(self, saga: Saga, intent: Intent) -> None:
-        self._inner.intent_moved(saga, intent)
-
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
         self._inner.attempt_ended(saga, intent, attempt, ended_time)
         if not (saga.plan.is_function and began_run(intent, attempt)):  # `function_written` counts those
@@ -62,50 +68,23 @@ class ExportingTelemetry:
 
     def dead_letter_opened(self, saga: Saga, letter: DeadLetter) -> None:
         self._inner.dead_letter_opened(saga, letter)
-        self._safely(self._metrics.dead_letter_opened, letter)
-
-    def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: AttemptResult) -> None:
-        self._inner.call_not_sent(saga, step, direction, answer)
+        self._safely(self._metrics.letters_opened, letter.reason, 1)
 
     def late_answer(self, saga: Saga) -> None:
         self._inner.late_answer(saga)
-        self._safely(self._metrics.late_answer)
-
-    def signal_ignored(self, saga: Saga, step: StepName) -> None:
-        self._inner.signal_ignored(saga, step)
+        self._safely(self._metrics.late_answers.add, 1)
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
         self._inner.driver_failed(saga_id, error)
-        self._safely(self._metrics.driver_failed)
+        self._safely(self._metrics.driver_failures.add, 1)
 
     def request_refused(self, method: str, reason: str) -> None:
         self._inner.request_refused(method, reason)
         self._safely(self._metrics.request_refused, method, reason)
 
-    def saga_unreadable(self, saga_id: str, error: BaseException) -> None:
-        self._inner.saga_unreadable(saga_id, error)
-
     def ledger_unavailable(self, error: BaseException) -> None:
         self._inner.ledger_unavailable(error)
-        self._safely(self._metrics.ledger_unavailable)
-
-    def sagas_purged(self, count: int) -> None:
-        self._inner.sagas_purged(count)
-
-    def sagas_deleted(self, count: int) -> None:
-        self._inner.sagas_deleted(count)
-
-    def retention_failed(self, error: BaseException) -> None:
-        self._inner.retention_failed(error)
-
-    def participant_announced(self, instance: InstanceRow, services: Sequence[str]) -> None:
-        self._inner.participant_announced(instance, services)
-
-    def participant_unreadable(self, participant: str, error: BaseException) -> None:
-        self._inner.participant_unreadable(participant, error)
-
-    def participant_left(self, participant: str, instance_id: str) -> None:
-        self._inner.participant_left(participant, instance_id)
+        self._safely(self._metrics.failed_sweeps.add, 1)
 
     def _safely(self, record: Callable[..., None], *arguments: object) -> None:
         try:

@@ -10,9 +10,10 @@ from __future__ import annotations
 import os
 import threading
 from bisect import bisect_left
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from msgspec import Struct
 from opentelemetry.sdk.metrics.export import HistogramDataPoint, MetricExporter
 
 if TYPE_CHECKING:
@@ -32,8 +33,7 @@ SDK_DEFAULTS = {
 """With other values of these variables, every measurement goes through the SDK."""
 
 
-@dataclass(slots=True)
-class _Series:
+class _Series(Struct):
     buckets: list[int]
     lowest: float
     highest: float

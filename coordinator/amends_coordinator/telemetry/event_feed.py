@@ -7,8 +7,9 @@ participants and clients and must be escaped before printing.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
+
+from msgspec import Struct
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.explanations.assumptions import Explanation, explain_assumptions
@@ -30,8 +31,7 @@ if TYPE_CHECKING:
     from amends_coordinator.ports.participants import CallRequest
 
 
-@dataclass(slots=True)
-class _Instance:
+class _Instance(Struct):
     participant: str
     address: str
     services: tuple[str, ...]
@@ -224,16 +224,14 @@ class EventFeed(LogTelemetry):
         self._emit(ParticipantLeft(participant=current.participant, address=current.address, lease_expired=True))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SagaStarted:
+class SagaStarted(Struct, frozen=True, kw_only=True):
     """A saga was stored."""
 
     saga_id: str
     definition: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FunctionChanged:
+class FunctionChanged(Struct, frozen=True, kw_only=True):
     """A run of a saga function began or failed with `error`, or an abort was stored."""
 
     saga_id: str
@@ -241,8 +239,7 @@ class FunctionChanged:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CallEnded:
+class CallEnded(Struct, frozen=True, kw_only=True):
     """An attempt ended, or a call's state changed.
 
     `outcome` belongs to the latest attempt, if any. `in_doubt` means that an attempt's result is still unknown.
@@ -267,8 +264,7 @@ class CallEnded:
     has_stopped: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CallRetried:
+class CallRetried(Struct, frozen=True, kw_only=True):
     """A call is retried with the same key because the coordinator that made the last attempt is gone."""
 
     saga_id: str
@@ -278,8 +274,7 @@ class CallRetried:
     attempt: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CallBlocked:
+class CallBlocked(Struct, frozen=True, kw_only=True):
     """A call cannot be sent, or waits for a slot. If no participant serves it, `serving` lists the other services."""
 
     saga_id: str
@@ -291,8 +286,7 @@ class CallBlocked:
     serving: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeadLetterOpened:
+class DeadLetterOpened(Struct, frozen=True, kw_only=True):
     """A dead letter was opened. `step` and `direction` are None if it concerns the whole saga."""
 
     saga_id: str
@@ -304,8 +298,7 @@ class DeadLetterOpened:
     error_reason: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SagaStateChanged:
+class SagaStateChanged(Struct, frozen=True, kw_only=True):
     """A saga's state changed, `duration_us` after its start. The failure fields are empty unless it rolls back."""
 
     saga_id: str
@@ -317,8 +310,7 @@ class SagaStateChanged:
     failure_message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ParticipantJoined:
+class ParticipantJoined(Struct, frozen=True, kw_only=True):
     """A participant instance registered or changed its address."""
 
     participant: str
@@ -326,8 +318,7 @@ class ParticipantJoined:
     services: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ParticipantLeft:
+class ParticipantLeft(Struct, frozen=True, kw_only=True):
     """A participant instance deregistered, or its lease expired (`lease_expired`)."""
 
     participant: str

@@ -199,7 +199,7 @@ class _SdkLogHandler(logging.Handler):
         now_s = time.monotonic()
         if now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + QUIET_S
-            _log.warning(names.EXPORT_FAILED, **{names.ERROR: redact_headers(record.getMessage())[:TEXT_LIMIT]})
+            _log.warning(names.EXPORT_FAILED, error=redact_headers(record.getMessage())[:TEXT_LIMIT])
 
 
 def redact_headers(text: str) -> str:

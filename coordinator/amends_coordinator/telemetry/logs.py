@@ -78,11 +78,18 @@ class LogTelemetry:
         if not (run and run.has_failed):
             return
 
-        cause = {names.REASON: run.attempt.reason, names.ERROR: run.launch.last_error[:TEXT_LIMIT]}
         if run.attempt.reason == FUNCTION_SILENT and run.launch.refusals == 1:  # Any killed process causes one.
-            self._log.info(names.RUN_FAILED, **_saga_fields(before), **cause)
+            log = self._log.info
         elif self._is_first_in_a_minute(f"{before.plan.name} {run.attempt.reason}"):
-            self._log.warning(names.RUN_FAILED, **_saga_fields(before), **cause)
+            log = self._log.warning
+        else:
+            return
+        log(
+            names.RUN_FAILED,
+            **_saga_fields(before),
+            reason=run.attempt.reason,
+            error=run.launch.last_error[:TEXT_LIMIT],
+        )
 
     def saga_moved(self, saga: Saga) -> None:
         if saga.state.ended:
@@ -91,8 +98,8 @@ class LogTelemetry:
             if saga.unproven:
                 self._report_unproven(saga)
             if untaken := untaken_signals(saga):
-                signals = {names.SIGNALS: ", ".join(dict.fromkeys(untaken)), names.COUNT: len(untaken)}
-                self._log.warning(names.SIGNALS_UNTAKEN, **_saga_fields(saga), **signals)
+                signals = ", ".join(dict.fromkeys(untaken))
+                self._log.warning(names.SIGNALS_UNTAKEN, **_saga_fields(saga), signals=signals, count=len(untaken))
         elif saga.state is SagaState.COMPENSATION_FAILED:
             self._log.warning(names.SAGA_NEEDS_ATTENTION, **_saga_fields(saga), **_outcome_fields(saga))
         elif self._logs_debug():
@@ -103,15 +110,13 @@ class LogTelemetry:
         assumptions = explain_assumptions(saga)
         steps = dict.fromkeys(step for assumption in assumptions for step in assumption.steps)
         repair = " ".join(assumption.description for assumption in assumptions)
-        advice = {names.STEPS: ", ".join(steps)[:TEXT_LIMIT], names.REPAIR: repair}
-        self._log.warning(names.SAGA_UNPROVEN, **_saga_fields(saga), **advice)
+        self._log.warning(names.SAGA_UNPROVEN, **_saga_fields(saga), steps=", ".join(steps)[:TEXT_LIMIT], repair=repair)
 
     def intent_moved(self, saga: Saga, intent: Intent) -> None:
         if intent.state is IntentState.FAILED:
-            step = {names.STEP: intent.step, names.STATUS_CODE: intent.last_code}
-            self._log.warning(names.STEP_FAILED, **_saga_fields(saga), **step)
+            self._log.warning(names.STEP_FAILED, **_saga_fields(saga), step=intent.step, status_code=intent.last_code)
         elif intent.waits_for and self._is_first_in_a_minute(f"queued {intent.method}"):
-            self._log.info(names.CALLS_QUEUED, **{names.METHOD: intent.method, names.WAITS_FOR: intent.waits_for})
+            self._log.info(names.CALLS_QUEUED, method=intent.method, waits_for=intent.waits_for)
         elif intent.direction is Direction.COMPENSATION and intent.state in _ANSWERED and intent.attempt:
             self._report_lost_fields(saga, intent)
         elif intent.unsettled and intent.state is not IntentState.SUCCEEDED:
@@ -120,26 +125,30 @@ class LogTelemetry:
         if self._logs_debug():
             self._log.debug(
                 names.INTENT_MOVED,
-                **{
-                    names.SAGA_ID: saga.id,
-                    names.STEP: intent.step,
-                    names.DIRECTION: intent.direction.value,
-                    names.STATE: intent.state.value,
-                    names.ATTEMPT: intent.attempt,
-                    names.STATUS_CODE: intent.last_code,
-                },
+                saga_id=saga.id,
+                step=intent.step,
+                direction=intent.direction.value,
+                state=intent.state.value,
+                attempt=intent.attempt,
+                status_code=intent.last_code,
             )
 
     def _report_distrust(self, saga: Saga, intent: Intent) -> None:
         if is_distrusted(saga.plan, intent) and self._is_first_in_a_minute(f"distrusted {intent.method}"):
-            call = {names.STEP: intent.step, names.ERROR: explained_error(saga.plan, intent)}
-            self._log.warning(names.REJECTION_DISTRUSTED, **_saga_fields(saga), **call)
+            error = explained_error(saga.plan, intent)
+            self._log.warning(names.REJECTION_DISTRUSTED, **_saga_fields(saga), step=intent.step, error=error)
 
     def _report_lost_fields(self, saga: Saga, compensation: Intent) -> None:
         action = saga.intent(compensation.step, Direction.ACTION)
         if action and (fields := lost_fields(saga.plan.by_name[action.step], action)):
-            call = {names.STEP: action.step, names.METHOD: compensation.method, names.FIELDS: ", ".join(fields)}
-            self._log.warning(names.RESPONSE_NOT_RECOVERED, **_saga_fields(saga), **call, **{names.REPAIR: _CHECK_UNDO})
+            self._log.warning(
+                names.RESPONSE_NOT_RECOVERED,
+                **_saga_fields(saga),
+                step=action.step,
+                method=compensation.method,
+                fields=", ".join(fields),
+                repair=_CHECK_UNDO,
+            )
 
     def attempt_ended(self, saga: Saga, intent: Intent, attempt: Attempt, ended_time: Instant) -> None:
         """Log nothing: `intent_moved` covers it."""
@@ -150,14 +159,12 @@ class LogTelemetry:
         self._log.warning(
             names.DEAD_LETTER_OPENED,
             **_saga_fields(saga),
-            **{
-                names.DEAD_LETTER_ID: letter.id,
-                names.STEP: letter.step or "",
-                names.DIRECTION: direction,
-                names.REASON: letter.reason.value,
-                names.ERROR: letter.last_error[:TEXT_LIMIT],
-                names.REPAIR: repair_advice(letter.id, cause, self._cli_address, direction),
-            },
+            dead_letter_id=letter.id,
+            step=letter.step or "",
+            direction=direction,
+            reason=letter.reason.value,
+            error=letter.last_error[:TEXT_LIMIT],
+            repair=repair_advice(letter.id, cause, self._cli_address, direction),
         )
 
     def call_not_sent(self, saga: Saga, step: StepName, direction: Direction, answer: AttemptResult) -> None:
@@ -167,13 +174,11 @@ class LogTelemetry:
             return
         self._log.warning(
             names.CALL_NOT_SENT,
-            **{
-                names.METHOD: method,
-                names.ERROR: answer.message[:TEXT_LIMIT],
-                names.SAGA_ID: saga.id,
-                names.STEP: step,
-                names.DIRECTION: direction.value,
-            },
+            method=method,
+            error=answer.message[:TEXT_LIMIT],
+            saga_id=saga.id,
+            step=step,
+            direction=direction.value,
         )
 
     def _is_first_in_a_minute(self, subject: str) -> bool:
@@ -190,34 +195,33 @@ class LogTelemetry:
             self._log.debug(names.LATE_ANSWER, **_saga_fields(saga))
 
     def signal_ignored(self, saga: Saga, step: StepName) -> None:
-        self._log.info(names.SIGNAL_IGNORED, **_saga_fields(saga), **{names.STEP: step})
+        self._log.info(names.SIGNAL_IGNORED, **_saga_fields(saga), step=step)
 
     def driver_failed(self, saga_id: str, error: BaseException) -> None:
-        self._log.error(names.DRIVER_FAILED, exc_info=error, **{names.SAGA_ID: saga_id})
+        self._log.error(names.DRIVER_FAILED, exc_info=error, saga_id=saga_id)
 
     def request_refused(self, method: str, reason: str) -> None:
         """Log at debug only, because the client already has the error."""
         if self._logs_debug():
-            self._log.debug(names.REQUEST_REFUSED, **{names.METHOD: method, names.REASON: reason})
+            self._log.debug(names.REQUEST_REFUSED, method=method, reason=reason)
 
     def saga_unreadable(self, saga_id: str, error: BaseException) -> None:
-        self._log.error(names.SAGA_UNREADABLE, **{names.SAGA_ID: saga_id, names.ERROR: str(error)[:TEXT_LIMIT]})
+        self._log.error(names.SAGA_UNREADABLE, saga_id=saga_id, error=str(error)[:TEXT_LIMIT])
 
     def participant_unreadable(self, participant: str, error: BaseException) -> None:
-        fields = {names.PARTICIPANT: participant, names.ERROR: str(error)[:TEXT_LIMIT]}
-        self._log.error(names.PARTICIPANT_UNREADABLE, **fields)
+        self._log.error(names.PARTICIPANT_UNREADABLE, participant=participant, error=str(error)[:TEXT_LIMIT])
 
     def ledger_unavailable(self, error: BaseException) -> None:
         """Warn once per outage."""
         log = self._log.debug if self._in_outage else self._log.warning
         self._in_outage = True
-        log(names.LEDGER_UNAVAILABLE, **{names.ERROR: str(error)[:TEXT_LIMIT]})
+        log(names.LEDGER_UNAVAILABLE, error=str(error)[:TEXT_LIMIT])
 
     def sagas_purged(self, count: int) -> None:
-        self._log.info(names.SAGAS_PURGED, **{names.COUNT: count})
+        self._log.info(names.SAGAS_PURGED, count=count)
 
     def sagas_deleted(self, count: int) -> None:
-        self._log.info(names.SAGAS_DELETED, **{names.COUNT: count})
+        self._log.info(names.SAGAS_DELETED, count=count)
 
     def retention_failed(self, error: BaseException) -> None:
         self._log.error(names.RETENTION_FAILED, exc_info=error)
@@ -226,16 +230,14 @@ class LogTelemetry:
         if self._logs_debug():
             self._log.debug(
                 names.PARTICIPANT_ANNOUNCED,
-                **{
-                    names.PARTICIPANT: instance.participant,
-                    names.INSTANCE: instance.instance_id,
-                    names.ADDRESS: instance.address,
-                },
+                participant=instance.participant,
+                instance=instance.instance_id,
+                address=instance.address,
             )
 
     def participant_left(self, participant: str, instance_id: str) -> None:
         if self._logs_debug():
-            self._log.debug(names.PARTICIPANT_LEFT, **{names.PARTICIPANT: participant, names.INSTANCE: instance_id})
+            self._log.debug(names.PARTICIPANT_LEFT, participant=participant, instance=instance_id)
 
     def ledger_available(self) -> None:
         """Log the end of an outage."""
@@ -246,23 +248,23 @@ class LogTelemetry:
 
 def _saga_fields(saga: Saga) -> dict[str, object]:
     return {
-        names.SAGA_ID: saga.id,
-        names.DEFINITION: saga.plan.name,
-        names.VERSION: saga.plan.version,
-        names.STATE: saga.state.value,
+        "saga_id": saga.id,
+        "definition": saga.plan.name,
+        "definition_version": saga.plan.version,
+        "state": saga.state.value,
     }
 
 
 def _outcome_fields(saga: Saga) -> dict[str, object]:
     until = saga.updated_time if saga.ended_time is None else saga.ended_time
-    fields: dict[str, object] = {names.DURATION_MS: (until - saga.created_time) // 1_000}
+    fields: dict[str, object] = {"duration_ms": (until - saga.created_time) // 1_000}
     if saga.failure is not None:
-        fields[names.STEP] = saga.failure.step or ""
-        fields[names.REASON] = saga.failure.reason[:TEXT_LIMIT]
+        fields["step"] = saga.failure.step or ""
+        fields["reason"] = saga.failure.reason[:TEXT_LIMIT]
     if saga.compensations_owed:
-        fields[names.COMPENSATIONS_OWED] = saga.compensations_owed
+        fields["compensations_owed"] = saga.compensations_owed
     if saga.unproven:
-        fields[names.UNPROVEN] = True
+        fields["unproven"] = True
     return fields
 
 

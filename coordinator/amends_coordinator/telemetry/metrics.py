@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from opentelemetry.metrics import Meter
 
     from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.core.model.saga import Attempt, DeadLetter, Intent, Saga
+    from amends_coordinator.core.model.saga import Attempt, Intent, Saga
     from amends_coordinator.ports.clock import Clock
     from amends_coordinator.ports.ledger import Measures
     from amends_coordinator.ports.ledger.function_failures import FailingSaga
@@ -60,19 +60,18 @@ CALL_FAILED = "call_failed"
 class Label:
     """Bounds the cardinality of one label."""
 
-    def __init__(self, limit: int = LABEL_VALUE_LIMIT) -> None:
-        self._limit = limit
+    def __init__(self) -> None:
         self._known: set[str] = set()
 
     def is_new(self, value: str) -> bool:
         """Return whether `of` would add the value."""
-        return value not in self._known and len(self._known) < self._limit
+        return value not in self._known and len(self._known) < LABEL_VALUE_LIMIT
 
     def of(self, value: str) -> str:
         """Return the value, or "other" once the limit is reached."""
         if value in self._known:
             return value
-        if len(self._known) >= self._limit:
+        if len(self._known) >= LABEL_VALUE_LIMIT:
             return OTHER
         self._known.add(value)
         return value
@@ -81,7 +80,7 @@ class Label:
 class Metrics:
     """All instruments of one coordinator process."""
 
-    def __init__(self, meter: Meter, gauges: Gauges, local: LocalAggregates | None = None) -> None:
+    def __init__(self, meter: Meter, gauges: Gauges, local: LocalAggregates) -> None:
         self._definitions = Label()
         self._methods = Label()
         self._run_reasons = Label()
@@ -89,11 +88,11 @@ class Metrics:
 
         def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Record:
             record = meter.create_histogram(name, unit, description, explicit_bucket_boundaries_advisory=bounds).record
-            return record if local is None else local.wrap(name, record, bounds)
+            return local.wrap(name, record, bounds)
 
         def saga_counter(name: str, description: str) -> Record:
             add = counter(name, "{saga}", description).add
-            return add if local is None else local.wrap(name, add)
+            return local.wrap(name, add)
 
         self._started = saga_counter(names.METRIC_STARTED, "Sagas started.")
         self._ended = saga_counter(names.METRIC_ENDED, "Sagas that reached an outcome.")
@@ -107,20 +106,28 @@ class Metrics:
         )
         self._opened = counter(names.METRIC_DEAD_LETTER_OPENED, "{dead_letter}", "Dead letters opened.")
         self._call = histogram(names.METRIC_CALL_DURATION, "s", "Duration of one attempt of a call.", CALL_BOUNDS_S)
-        self._late = counter(names.METRIC_LATE_ANSWER, "{answer}", "Responses dropped because the call was closed.")
+        self.late_answers = counter(
+            names.METRIC_LATE_ANSWER, "{answer}", "Responses dropped because the call was closed."
+        )
         self._api_errors = counter(names.METRIC_API_ERRORS, "{request}", "API requests that failed.")
-        self._driver_failed = counter(names.METRIC_DRIVER_FAILED, "{failure}", "Internal errors while running a saga.")
-        self._unavailable = counter(
+        self.driver_failures = counter(names.METRIC_DRIVER_FAILED, "{failure}", "Internal errors while running a saga.")
+        self.failed_sweeps = counter(
             names.METRIC_LEDGER_UNAVAILABLE, "{pass}", "Sweeps that could not reach the ledger."
         )
-        self._fenced = counter(names.METRIC_FENCED, "{node}", "Times this process was fenced from the ledger.")
-        self._peer_fenced = counter(names.METRIC_PEER_FENCED, "{node}", "Dead or silent nodes that this one fenced.")
+        self.times_fenced = counter(names.METRIC_FENCED, "{node}", "Times this process was fenced from the ledger.")
+        self.fenced_peers = counter(names.METRIC_PEER_FENCED, "{node}", "Dead or silent nodes that this one fenced.")
         self._batch_size = histogram(names.METRIC_BATCH_SIZE, "{decision}", "Decisions per transaction.", BATCH_SIZES)
         self._batch_duration = histogram(
             names.METRIC_BATCH_DURATION, "s", "Duration of a ledger transaction, with commit.", BATCH_BOUNDS_S
         )
 
-        for alerted in (self._late, self._driver_failed, self._unavailable, self._fenced, self._peer_fenced):
+        for alerted in (
+            self.late_answers,
+            self.driver_failures,
+            self.failed_sweeps,
+            self.times_fenced,
+            self.fenced_peers,
+        ):
             alerted.add(0)  # an alert on increase misses a series that starts at 1
         for reason in DeadLetterReason:
             self.letters_opened(reason, 0)
@@ -173,9 +180,6 @@ class Metrics:
                 self._given_up.add(0, {names.LABEL_DEFINITION: name, names.LABEL_REASON: reason})
         return self._definitions.of(name)
 
-    def dead_letter_opened(self, letter: DeadLetter) -> None:
-        self.letters_opened(letter.reason, 1)
-
     def letters_opened(self, reason: DeadLetterReason, count: int) -> None:
         self._opened.add(count, {names.LABEL_REASON: reason.value.lower()})
 
@@ -188,24 +192,9 @@ class Metrics:
         }
         self._call(max(0, ended_us - attempt.start_time) / MICROS, labels)
 
-    def late_answer(self) -> None:
-        self._late.add(1)
-
     def request_refused(self, method: str, reason: str) -> None:
         """Count an API error. Our protos bound both labels."""
         self._api_errors.add(1, {names.LABEL_METHOD: method, names.LABEL_REASON: reason})
-
-    def driver_failed(self) -> None:
-        self._driver_failed.add(1)
-
-    def ledger_unavailable(self) -> None:
-        self._unavailable.add(1)
-
-    def node_fenced(self) -> None:
-        self._fenced.add(1)
-
-    def peer_fenced(self) -> None:
-        self._peer_fenced.add(1)
 
     def batch_written(self, decision_count: int, duration_s: float) -> None:
         """Record a group commit. Called in the ledger's thread."""
@@ -255,19 +244,34 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     used = "Share of the validity period that the node's TLS certificate has spent, or 0."
     gauge(names.METRIC_CERTIFICATE_USED, "{lifetime}", used, "", lambda: {"": gauges.certificate_lifetime_used})
 
-    for name, description, read in (
-        (names.METRIC_STALLED_OLDEST_AGE, "Longest stall of a retried call or a queue, or 0.", gauges.oldest_stalled),
-        (names.METRIC_DEAD_LETTER_OLDEST_AGE, "Age of the oldest open dead letter, or 0.", gauges.oldest_dead_letter),
-        (names.METRIC_COMPENSATING_OLDEST_AGE, "Age of the oldest active rollback, or 0.", gauges.oldest_compensating),
-        (
-            names.METRIC_DUE_LAG,
-            "Delay of the most overdue unclaimed saga, or 0. Queued sagas do not count.",
-            gauges.due_lag,
-        ),
-        (names.METRIC_LAST_PASS_AGE, "Time since the last sweep ended.", gauges.last_pass_age),
-        (names.METRIC_START_TIME, "Unix time at which this process started.", lambda: {"": gauges.start_time_s}),
-    ):
-        gauge(name, "s", description, "", read)
+    gauge(names.METRIC_LAST_PASS_AGE, "s", "Time since the last sweep ended.", "", gauges.last_pass_age)
+    gauge(
+        names.METRIC_START_TIME, "s", "Unix time at which this process started.", "", lambda: {"": gauges.start_time_s}
+    )
+
+    def age(name: str, description: str, since: Callable[[Measures], Instant | None]) -> None:
+        gauge(name, "s", description, "", lambda: gauges.age(since))
+
+    age(
+        names.METRIC_STALLED_OLDEST_AGE,
+        "Longest stall of a retried call or a queue, or 0.",
+        lambda measures: measures.oldest_stalled_time,
+    )
+    age(
+        names.METRIC_DEAD_LETTER_OLDEST_AGE,
+        "Age of the oldest open dead letter, or 0.",
+        lambda measures: measures.oldest_open_time,
+    )
+    age(
+        names.METRIC_COMPENSATING_OLDEST_AGE,
+        "Age of the oldest active rollback, or 0.",
+        lambda measures: measures.oldest_compensating_time,
+    )
+    age(
+        names.METRIC_DUE_LAG,
+        "Delay of the most overdue unclaimed saga, or 0. Queued sagas do not count.",
+        lambda measures: measures.oldest_due_time,
+    )
 
 
 def _total_labels(load: TotalLoad) -> dict[str, str]:
@@ -358,18 +362,6 @@ class Gauges:
         measures = self._measures
         return {} if measures is None else {"": measures.open_dead_letter_count}
 
-    def oldest_dead_letter(self) -> Mapping[str, float]:
-        measures = self._measures
-        return {} if measures is None else {"": self._age_s(measures.oldest_open_time)}
-
-    def oldest_compensating(self) -> Mapping[str, float]:
-        measures = self._measures
-        return {} if measures is None else {"": self._age_s(measures.oldest_compensating_time)}
-
-    def oldest_stalled(self) -> Mapping[str, float]:
-        measures = self._measures
-        return {} if measures is None else {"": self._age_s(measures.oldest_stalled_time)}
-
     def oldest_holds(self) -> Mapping[str, float]:
         if self._measures is None:
             return {}
@@ -381,9 +373,9 @@ class Gauges:
             return {}
         return {label: self._age_s(time) for label, time in self._lock_wait_times.items()}
 
-    def due_lag(self) -> Mapping[str, float]:
+    def age(self, since: Callable[[Measures], Instant | None]) -> Mapping[str, float]:
         measures = self._measures
-        return {} if measures is None else {"": self._age_s(measures.oldest_due_time)}
+        return {} if measures is None else {"": self._age_s(since(measures))}
 
     def last_pass_age(self) -> Mapping[str, float]:
         last = self._last_pass()

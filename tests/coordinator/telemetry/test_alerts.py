@@ -33,6 +33,7 @@ from tests.coordinator.telemetry.scrape import Samples, scrape, value
 from tests.support.processes import free_port, spawn_async
 from tests.support.scenarios.sagas import steps
 from tests.support.waiting import pause
+from tools.draw_tables import METRIC_LABELS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterator
@@ -113,7 +114,7 @@ async def test_queries_and_exported_metrics_cover_each_other(tmp_path: Path) -> 
 
     shown = {_metric(name) for query in dashboard_queries() for name in query_terms(query).series}
     assert {_metric(name) for name, _ in page if name.startswith("amends_")} == shown
-    assert labels_on(page) == {name.replace(".", "_"): set(labels) for name, labels in names.LABELS.items()}
+    assert labels_on(page) == {name.replace(".", "_"): set(labels) for name, labels in METRIC_LABELS.items()}
     for wrong in (
         'amends_saga_ended{outcome="committed"} > 0',
         "sum by (defintion) (amends_saga_started_total)",

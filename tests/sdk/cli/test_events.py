@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from amends.cli.render.events import EventPrinter
 from amends_coordinator.bootstrap import event_feed as feed

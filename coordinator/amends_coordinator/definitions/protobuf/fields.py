@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.descriptor import FieldDescriptor
 
@@ -16,6 +16,8 @@ from amends._protocol.payloads.rules import field_rule
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from google.protobuf.descriptor import Descriptor, EnumDescriptor
 
 SCALARS = {
@@ -97,6 +99,14 @@ def mismatch(source: Shape, target: Shape) -> str | None:
 def is_map(field: FieldDescriptor) -> bool:
     """Whether the field holds a map."""
     return field.is_repeated and field.message_type is not None and field.message_type.GetOptions().map_entry
+
+
+def field_values(field: FieldDescriptor, value: Any) -> Iterable[Any]:  # Any: fields hold values of every type
+    """Return the elements of a list, the values of a map, or the single value of another field."""
+    if not field.is_repeated:
+        return [value]
+    values: Iterable[Any] = value.values() if is_map(field) else value
+    return values
 
 
 def find_path(message: Descriptor, path: str) -> tuple[FieldDescriptor, ...]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -20,10 +21,10 @@ from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
-from amends_coordinator.definitions.protobuf.fields import is_map
+from amends_coordinator.definitions.protobuf.fields import field_values
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Mapping
 
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
@@ -102,7 +103,7 @@ def _needs_json_check(descriptor: Descriptor) -> bool:
 
 
 def _fits_json(message: Message, schema: Schema) -> bool:
-    pending = [message]
+    pending: list[Any] = [message]  # Any: the classes are built at run time
     while pending:
         current = pending.pop()
         rule = _RULES.get(current.DESCRIPTOR.full_name)
@@ -110,38 +111,20 @@ def _fits_json(message: Message, schema: Schema) -> bool:
             return False
 
         if current.DESCRIPTOR.full_name == ANY:
-            inner, parses = _unpacked(current, schema)
-            if not parses:
+            try:
+                with suppress(DescriptorError):  # The content of an unknown type is shown as bytes.
+                    pending.append(_reader(current.type_url.rpartition("/")[2], schema).parse(current.value))
+            except DecodeError:
                 return False
-            pending += inner
 
         for field, value in current.ListFields():
             if field.type == FieldDescriptor.TYPE_STRING:
                 # protobuf returns a proto2 string with invalid UTF-8 as `bytes`.
-                if not all(isinstance(text, str) for text in _values(field, value)):
+                if not all(isinstance(text, str) for text in field_values(field, value)):
                     return False
             elif field.message_type is not None:
-                pending += (inner for inner in _values(field, value) if hasattr(inner, "DESCRIPTOR"))
+                pending += (inner for inner in field_values(field, value) if hasattr(inner, "DESCRIPTOR"))
     return True
-
-
-def _values(field: FieldDescriptor, value: Any) -> Iterable[Any]:  # Any: fields hold values of every type
-    values: Iterable[Any] = (value,)
-    if field.is_repeated:
-        values = value.values() if is_map(field) else value
-    return values
-
-
-def _unpacked(packed: Any, schema: Schema) -> tuple[list[Message], bool]:  # Any: the class is built at run time.
-    """Return the content of an `Any` whose type is known, and whether it parses."""
-    try:
-        reader = _reader(packed.type_url.rpartition("/")[2], schema)
-    except DescriptorError:
-        return [], True
-    try:
-        return [reader.parse(packed.value)], True
-    except DecodeError:
-        return [], False
 
 
 # Any below: the classes are built at run time and have no stubs.

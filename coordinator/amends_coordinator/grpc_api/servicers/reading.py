@@ -93,9 +93,9 @@ class SagaReader:
         checks.raise_if_any()
 
         if is_basic:
-            return await self._basic_response(_require_saga(saga_id, await self._ledger.load_open_calls(saga_id)))
+            return await self._basic_response(require_saga(saga_id, await self._ledger.load_open_calls(saga_id)))
 
-        stored = _require_saga(saga_id, await self._ledger.load_outline(saga_id))
+        stored = require_saga(saga_id, await self._ledger.load_outline(saga_id))
         queued = self._queue.reserve(stored, _whole_bytes(stored))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
         reservation, stored = await queued
@@ -143,7 +143,7 @@ class SagaReader:
         names = [request.name, *request.further_names] if "/" in request.name else []
         steps = list(dict.fromkeys(map(_step_of, names)))
         reservation = await self._budget.reserve(BATCH_BYTES)
-        stored = _require_saga(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
+        stored = require_saga(saga_id, await self._ledger.load_steps(saga_id, steps, limit_bytes=BATCH_BYTES))
 
         # The first payload is always served. If it is too large for the batch, it needs a larger reservation.
         omitted_steps = {step for step, _ in stored.omitted_intents}
@@ -154,7 +154,7 @@ class SagaReader:
             reservation.end()
             reservation = await self._budget.reserve(size_bytes)
         if first_step_omitted_bytes:
-            stored = _require_saga(saga_id, await self._ledger.load_steps(saga_id, steps[:1]))
+            stored = require_saga(saga_id, await self._ledger.load_steps(saga_id, steps[:1]))
         definition = await self._definitions.of(stored)
 
         def find(name: str) -> tuple[AnyMessage, bytes] | None:
@@ -174,7 +174,7 @@ class SagaReader:
 
         if step is not None and not request.event_id:
             await self._check_awaited_step(saga_id, step)
-        stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
+        stored = require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=timeout_s, step=step))
 
         queued = self._queue.reserve(stored, summary_bytes(stored.saga) + _step_bytes(stored, step))
         del stored  # the read may wait for memory, and must not hold the saga meanwhile
@@ -201,7 +201,7 @@ class SagaReader:
 
     async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
         """Refuse a wait that could never return a response. A driver may add any step later."""
-        stored = _require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=0))
+        stored = require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=0))
         plan = stored.saga.plan
         checks = Checks()
         if stored.saga.session is None and stored.purged is None:
@@ -270,7 +270,7 @@ class SagaReader:
         definition = await self._definitions.of(stored)
         reservation = await self._budget.reserve(_whole_bytes(stored))
         if stored.omitted_bytes:
-            stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
+            stored = require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
             definition = definition.for_saga(stored.saga)
         reservation.start_sending()
         return stored, definition
@@ -308,7 +308,7 @@ class SagaReader:
         # The ledger's outline empties a large report, and `GetSagaPayload` has no name by which to fetch one.
         needs_reports = is_outline and any(letter.report == b"" for letter in stored.saga.dead_letters)
         if stored.omitted_bytes and (needs_reports or not is_outline):
-            stored = _require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
+            stored = require_saga(stored.saga.id, await self._ledger.load(stored.saga.id))
 
         await self._waits.refresh()
         trace = self._sampling and self._sampling.exported_trace(stored.saga)
@@ -373,7 +373,7 @@ def _step_of(payload_name: str) -> StepName:
     return StepName(payload_name.partition("/")[0])
 
 
-def _require_saga(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
+def require_saga(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
     if stored is None:
         raise SagaNotFoundError(saga_id)
     return stored
