@@ -26,7 +26,7 @@ from amends.testing._matrix.cases import (
     baseline_of,
     cases_of,
 )
-from amends.testing._matrix.checks.family import known_signals, path_in
+from amends.testing._matrix.checks.family import check_signals, known_signals, path_in
 from amends.testing._matrix.checks.invariants import SUCCEEDED, UNKNOWN
 from amends.testing._matrix.checks.late_requests import step_names
 from amends.testing._matrix.injection.faults import ACTION, AllRefused
@@ -54,19 +54,15 @@ from amends.testing._matrix.world import (
     signals_of,
     traits_of,
 )
-from amends.testing._runtime.journal import CoordinatorFailed, JournalEvent
-from amends.testing._runtime.rehearsal import FunctionFailedError, OperatorRequiredError, Rehearsal, remote_calls
+from amends.testing._runtime.rehearsal import FunctionFailedError, remote_calls
 from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    import grpc.aio
-
     from amends._client.client import SagaClient
     from amends.testing._runtime.remote import RemoteCall
-    from amends.v1 import saga_pb2
 
 
 In = TypeVar("In")
@@ -162,10 +158,7 @@ class FaultMatrix(Generic[In, Out]):
                 raise DefinitionError(f"two scenarios are named {scenario.name!r}")
             self._check_scenario(scenario)
 
-        waits = known_signals(saga, self.signals)
-        optional = {name for name, is_optional in waits.items() if is_optional}
-        if self.signals.keys() | optional != waits.keys():
-            raise DefinitionError(f"signals= must have exactly the wait_for steps of {saga.name!r}: {sorted(waits)}")
+        check_signals([saga], self.signals, repr(saga.name))
 
     @staticmethod
     def client_driven(
@@ -271,7 +264,6 @@ class FaultMatrix(Generic[In, Out]):
             forbid=forbid,
             signals=signals_of(signals),
             metadata=metadata,
-            environment=_VirtualEnvironment,
         )
         return _ConcurrentMatrix(together, cast("WorldMaker", world))
 
@@ -485,8 +477,7 @@ class FaultMatrix(Generic[In, Out]):
         self._explored_for_test = ""
         explorer = Explorer(Recorder(self._record), self._cases_for)
         main_baseline, *others = self._baselines()
-        listed = () if self.saga.is_function else self._listed_cases
-        passes = explorer.explore(main_baseline, listed or None)
+        passes = explorer.explore(main_baseline, self._declared_cases(main_baseline))
         for baseline in others:
             explorer.explore(baseline)
         self._explorer = explorer
@@ -499,10 +490,12 @@ class FaultMatrix(Generic[In, Out]):
         baselines = [baseline for baseline in self._baselines() if name.startswith(f"{baseline.path}/")]
         explorer = Explorer(self._recorder_of_named_cases, self._cases_for, name)
         if baselines:
-            baseline = baselines[-1]
-            listed = () if self.saga.is_function or baseline.scenario else self._listed_cases
-            explorer.explore(baseline, listed or None)
+            explorer.explore(baselines[-1], self._declared_cases(baselines[-1]))
         return explorer.cases()
+
+    def _declared_cases(self, baseline: FaultCase) -> Sequence[FaultCase]:
+        """Return the cases that the definition gives a baseline. Only a run shows a function's or a scenario's."""
+        return () if self.saga.is_function or baseline.scenario else self._listed_cases
 
     def _baselines(self) -> list[FaultCase]:
         ends = {Committed: COMMITTED, Compensated: COMPENSATED, CompensationFailed: COMPENSATION_FAILED}
@@ -684,43 +677,6 @@ def failures_of(test: MatrixCase, result: Result) -> list[FailedCase]:
     return failures
 
 
-class _VirtualEnvironment:
-    """An `environment.Environment` backed by a rehearsal."""
-
-    def __init__(self, rehearsal: Rehearsal) -> None:
-        self._rehearsal = rehearsal
-
-    @property
-    def client(self) -> SagaClient:
-        return self._rehearsal.client
-
-    @property
-    def channel(self) -> grpc.aio.Channel:
-        return self._rehearsal.channel
-
-    async def settled(self, saga_id: str) -> saga_pb2.Saga:
-        try:
-            return await self._rehearsal.settled(saga_id)
-        except OperatorRequiredError as waits:
-            return waits.saga
-
-    def kill(self) -> None:
-        self._rehearsal.kill()
-
-    async def restart(self, participant: str | None = None) -> None:
-        names = self._rehearsal.participants if participant is None else (participant,)
-        await self._rehearsal.restart(*names)
-
-    def timeline(self, *, details: bool) -> str:
-        return self._rehearsal.timeline(details=details)
-
-    def note(self, what: JournalEvent) -> None:
-        self._rehearsal.note(what)
-
-    def coordinator_faults(self) -> Sequence[str]:
-        return [entry.what.error for entry in self._rehearsal.journal if isinstance(entry.what, CoordinatorFailed)]
-
-
 def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result:
     """Run a case on a new event loop. The same seed gives the same run."""
     warnings: Sequence[str] = ()
@@ -733,7 +689,7 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
             warnings = rehearsal.warnings  # The lists keep growing, and a run that raises needs them too.
             notices = rehearsal.notices
             calls = remote_calls(rehearsal)
-            await runner.run(_VirtualEnvironment(rehearsal), world)
+            await runner.run(rehearsal, world)
 
     function_advice = ""
     try:

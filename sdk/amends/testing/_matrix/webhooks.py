@@ -21,16 +21,15 @@ from amends.errors import CoordinatorUnavailableError, DefinitionError
 from amends.testing._matrix.cases import SHORT_TIMEOUT_S
 from amends.testing._matrix.injection.faults import Delivery
 from amends.testing._matrix.world import in_thread
-from amends.testing._runtime.journal import Noted
 from amends.testing._runtime.virtual_time import handling
 from amends.v1 import saga_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from amends.testing._matrix.environment import Environment
     from amends.testing._matrix.injection.faults import Controls
     from amends.testing._matrix.injection.progress import Progress
+    from amends.testing._runtime.rehearsal import Rehearsal
 
 Event = TypeVar("Event")
 
@@ -134,9 +133,9 @@ class _FailingTransport(Transport):
         has_lost_signal: Whether the latest signal never reached the coordinator.
     """
 
-    def __init__(self, environment: Environment, delivery: Delivery) -> None:
-        super().__init__(environment.client.target, Timeouts(), channel=environment.channel)
-        self._environment = environment
+    def __init__(self, rehearsal: Rehearsal, delivery: Delivery) -> None:
+        super().__init__(rehearsal.client.target, Timeouts(), channel=rehearsal.channel)
+        self._rehearsal = rehearsal
         self._loses_reply = delivery is Delivery.REPLY_LOST
         self._failures_left = 0
         self._outage_end_s = math.inf
@@ -163,7 +162,7 @@ class _FailingTransport(Transport):
         self._failures_left -= 1
         if self._loses_reply:
             await send()
-        self._environment.note(Noted(f"the signal {request.step} raises CoordinatorUnavailableError"))
+        self._rehearsal.note(f"the signal {request.step} raises CoordinatorUnavailableError")
         raise CoordinatorUnavailableError(
             "the fault matrix broke the connection", reason="NO_ANSWER", status_code=StatusCode.UNAVAILABLE
         )
@@ -197,7 +196,7 @@ class Provider:
     webhook: Webhook
     _: KW_ONLY
     controls: Controls
-    environment: Environment
+    rehearsal: Rehearsal
     world: object
     progress: Progress
     wait: Wait
@@ -213,7 +212,7 @@ class Provider:
     async def send(self) -> None:
         """Deliver each event until the handler accepts it."""
         if self.delivery in (Delivery.REQUEST_LOST, Delivery.REPLY_LOST):
-            self._transport = _FailingTransport(self.environment, self.delivery)
+            self._transport = _FailingTransport(self.rehearsal, self.delivery)
         async with self.sending:
             for event in self.webhook.events:
                 await self._deliver(event)
@@ -231,7 +230,7 @@ class Provider:
         if self.webhook.may_time_out or not was_in_time:
             return
 
-        client = self.environment.client
+        client = self.rehearsal.client
         saga = await client.get(self.saga_id)
         root = await client.get(root_id)
         intent = next(intent for intent in saga.intents if intent.step == self.step)
@@ -272,9 +271,9 @@ class Provider:
         deliver = self.webhook.deliver
         arguments = (self.world, self.saga_id, event)
         name = f"{WEBHOOK_NOTE} {self.saga_id}/{self.step}"
-        self.environment.note(Noted(f"{name} gets {event!r}"))
+        self.rehearsal.note(f"{name} gets {event!r}")
 
-        client = self.environment.client
+        client = self.rehearsal.client
         if self._transport is not None:
             self._transport.fail_next(failing_signals)
             client = _FailingClient(self._transport)
@@ -288,7 +287,7 @@ class Provider:
                 else:
                     returned = await in_thread(deliver, _BlockingClient(client), *arguments)
         except Exception as error:  # noqa: BLE001 - a provider sees only an error status
-            self.environment.note(Noted(f"{name} raised {error!r}"))
+            self.rehearsal.note(f"{name} raised {error!r}")
             return error
         finally:
             self.progress.delivery_count -= 1
@@ -296,5 +295,5 @@ class Provider:
         if inspect.iscoroutine(returned):
             returned.close()
             self.controls.add_finding(f"{name} returned a coroutine, so it did nothing; use `async def` and `await`")
-        self.environment.note(Noted(f"{name} returned"))
+        self.rehearsal.note(f"{name} returned")
         return None

@@ -6,11 +6,14 @@ import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import grpc
 
 from amends import ParticipantServer, SagaClient
-from amends.testing._matrix.running.case_runner import ENDED, CaseRunner, Timing
+from amends.testing import Noted, Rehearsal
+from amends.testing._matrix.injection import faults
+from amends.testing._matrix.running.case_runner import ENDED, CaseRunner
 from amends.testing._matrix.world import MatrixSpec
 from amends.testing._runtime.fault_hooks import JournalingHooks
 from amends.testing._runtime.journal import Entry, Journal
@@ -19,27 +22,36 @@ from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger
 from tests.support.waiting import pause
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Sequence
+    from collections.abc import AsyncGenerator, Awaitable
 
     from amends.testing import Result
     from amends.testing._matrix.matrix import AnyMatrix
     from amends.testing._matrix.running.script import Script
-    from amends.testing._runtime.journal import Happening
+    from amends.testing._runtime.journal import JournalEvent
     from amends.v1 import saga_pb2
     from amends_coordinator.core.model.answer import AttemptResult
     from amends_coordinator.ports.participants import CallRequest
 
-QUICK = Timing(rest_s=0.2, too_late_s=3.0)
+REST_S = 0.2
+TOO_LATE_S = 3.0
 BOUND_S = 20.0
+
+
+class RealTimeRunner(CaseRunner):
+    async def _rest(self) -> None:
+        await asyncio.sleep(REST_S)
 
 
 @dataclass(slots=True)
 class GrpcEnvironment:
-    """A `environment.Environment` with real servers."""
+    """What a `CaseRunner` uses of a `Rehearsal`, with real servers."""
+
+    participants = ()
+    retry = Rehearsal.retry
 
     client: SagaClient
     channel: grpc.aio.Channel
-    journal: Journal = field(default_factory=Journal)
+    journal: list[Entry] = field(default_factory=list[Entry])
     tasks: set[asyncio.Task[Any]] = field(default_factory=set[asyncio.Task[Any]])
 
     async def settled(self, saga_id: str) -> saga_pb2.Saga:
@@ -54,18 +66,15 @@ class GrpcEnvironment:
         """Coordinator crashes are covered on virtual time and by the end-to-end tests."""
         raise NotImplementedError
 
-    async def restart(self, participant: str | None = None) -> None:
+    async def restart(self, *participants: str) -> None:
         """Participant crashes are covered on virtual time."""
 
     def timeline(self, *, details: bool) -> str:
-        return self.journal.timeline()
+        return Journal(self.journal).timeline()
 
-    def coordinator_faults(self) -> Sequence[str]:
-        """A real coordinator logs them."""
-        return ()
-
-    def note(self, what: Happening) -> None:
-        self.journal.entries.append(Entry(asyncio.get_running_loop().time(), what))
+    def note(self, what: JournalEvent | str) -> None:
+        event = Noted(what) if isinstance(what, str) else what
+        self.journal.append(Entry(asyncio.get_running_loop().time(), event))
 
     def later(self, work: Awaitable[AttemptResult]) -> asyncio.Task[AttemptResult]:
         task = asyncio.ensure_future(work)
@@ -74,10 +83,11 @@ class GrpcEnvironment:
 
 
 async def run_over_grpc(matrix: AnyMatrix, name: str) -> Result:
-    runner = CaseRunner(
-        MatrixSpec(matrix.saga, matrix.input, matrix.world, matrix.forbid), matrix.case(name), seed=0, timing=QUICK
+    runner = RealTimeRunner(
+        MatrixSpec(matrix.saga, matrix.input, matrix.world, matrix.forbid), matrix.case(name), seed=0
     )
     async with matrix.world() as world, AsyncExitStack() as running:
+        running.enter_context(patch.object(faults, "TOO_LATE_S", TOO_LATE_S))
         environment = await running.enter_async_context(_coordinator(runner.script))
         for participant, servicers in world.participants().items():
             server = ParticipantServer(participant, coordinator=environment.client.target, port=0)

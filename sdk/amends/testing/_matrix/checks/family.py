@@ -10,10 +10,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from amends._definition.declared.steps import calls_of
+from amends.errors import DefinitionError
 from amends.testing._matrix.injection.faults import ACTION
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterable
 
     from amends._definition.saga import Saga
     from amends.testing._matrix.checks.invariants import ObservedCall
@@ -95,3 +96,12 @@ def known_signals(saga: Saga[Any, Any], given: Collection[str]) -> dict[str, boo
                 if child and child.saga not in family:
                     family.append(child.saga)
     return known
+
+
+def check_signals(sagas: Iterable[Saga[Any, Any]], given: Collection[str], subject: str) -> None:
+    """Raise `DefinitionError` if `signals=` lacks a wait that the sagas need, or has one that they lack."""
+    waits = [wait for saga in sagas for wait in known_signals(saga, given).items()]
+    names = {name for name, _ in waits}
+    optional = {name for name, is_optional in waits if is_optional}
+    if optional.union(given) != names:
+        raise DefinitionError(f"signals= must have exactly the wait_for steps of {subject}: {sorted(names)}")

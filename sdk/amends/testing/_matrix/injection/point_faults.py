@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from amends._steps.context import StepKind
 from amends._steps.failure_points import listening
-from amends.testing._matrix.injection.faults import ACTION, Injector
+from amends.testing._matrix.injection.faults import ACTION, Injector, lost, wait_for_next_real_second
 from amends.testing._points.statements import reporting_statements
 from amends.testing._runtime.in_process import ProcessDied
 from amends_coordinator.rehearsal import Answer, Outcome
@@ -155,9 +155,9 @@ class PointFault(Injector):
             return answer
         if self.spec.failure == CRASH:
             await controls.restart(site.participant)
-            return _lost("the participant crashed")
+            return lost("the participant crashed")
         if self.spec.delays_retry:
-            time.sleep(1.01 - time.time() % 1)  # noqa: ASYNC251 - only real time may pass
+            wait_for_next_real_second()
         self._failed_attempts += 1
         if self._failed_attempts == MAX_ATTEMPTS:
             self.lifted = True
@@ -176,7 +176,7 @@ class LeftUnknown(Injector):
             return None
         await send()
         await controls.abort()
-        return _lost("the connection broke before the reply arrived")
+        return lost("the connection broke before the reply arrived")
 
 
 def _may_be_in_dependency(caller: _Caller) -> bool:
@@ -184,10 +184,6 @@ def _may_be_in_dependency(caller: _Caller) -> bool:
         return False
     last = caller.visits[-1]
     return not (last.returned or last.injected)
-
-
-def _lost(message: str) -> Answer:
-    return Answer(outcome=Outcome.UNKNOWN, status_code="UNAVAILABLE", message=message)
 
 
 class PointWatcher:

@@ -1,7 +1,7 @@
 """Finds the cases that only a run can reveal.
 
 The runner records the calls of each run. For every call that has cases, discovery repeats the faults that lead to the
-call, and nothing else. Each function in `CASE_SOURCES` reads that record and returns further cases for the call.
+call, and nothing else. `point_cases` and `webhook_cases` read that record, and return further cases for the call.
 """
 
 from __future__ import annotations
@@ -9,17 +9,19 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
-from amends.testing._matrix.cases import COMPENSATION_FAILED, EITHER
+from amends.testing._matrix.cases import COMPENSATION_FAILED, EITHER, both
 from amends.testing._matrix.injection.catalogue import SIGNAL_LATE, WEBHOOK
 from amends.testing._matrix.injection.faults import ACTION, LOOKUP
-from amends.testing._matrix.planning.point_cases import CLIENT, point_cases
 
 if TYPE_CHECKING:
     from amends.testing._matrix.cases import FaultCase, InjectorFactory, Record
     from amends.testing._matrix.checks.invariants import ObservedCall
     from amends.testing._matrix.injection.point_faults import Visit
+
+CLIENT = "client"
+"""The `FaultCase.call` of a fault in the program of a client-driven saga."""
 
 TYPICAL_FAULT = "reply-lost"
 """A transient fault that every call has a case for."""
@@ -83,8 +85,7 @@ class DiscoveredCall:
 
     def after(self, injectors: InjectorFactory, call: str = "") -> DiscoveredCall:
         """Return this call, or another one of its step, as it is made under further faults."""
-        setup = self.typical.setup
-        typical = replace(self.typical, call=call or self.typical.call, setup=lambda: (*injectors(), *setup()))
+        typical = replace(self.typical, call=call or self.typical.call, setup=both(injectors, self.typical.setup))
         return replace(self, typical=typical)
 
     def case(self, fault: str, story: str, injectors: InjectorFactory, ends: frozenset[str] | None = None) -> FaultCase:
@@ -92,15 +93,10 @@ class DiscoveredCall:
 
         An injector must find its step through `Injector.at`, which the runner changes for a generated step name.
         """
-        setup = self.typical.setup
         usual = self.typical.ends
         ends = usual if ends is None else ends | (usual & {COMPENSATION_FAILED})
-        return replace(self.typical, fault=fault, story=story, ends=ends, troubles=lambda: (*injectors(), *setup()))
-
-
-CaseSource: TypeAlias = Callable[[DiscoveredCall], Iterable["FaultCase"]]
-
-CASE_SOURCES: tuple[CaseSource, ...] = (point_cases,)
+        troubles = both(injectors, self.typical.setup)
+        return replace(self.typical, fault=fault, story=story, ends=ends, troubles=troubles)
 
 
 def calls_of(cases: Iterable[FaultCase], recorder: Recorder) -> list[DiscoveredCall]:
@@ -108,17 +104,10 @@ def calls_of(cases: Iterable[FaultCase], recorder: Recorder) -> list[DiscoveredC
     return [DiscoveredCall(case, recorder) for case in cases if case.fault in (TYPICAL_FAULT, TYPICAL_CLIENT_FAULT)]
 
 
-def discovered_cases(cases: Sequence[FaultCase], recorder: Recorder) -> Iterator[FaultCase]:
-    """Yield what the case sources and the webhooks add to these cases."""
-    for call in calls_of(cases, recorder):
-        for source in CASE_SOURCES:
-            yield from source(call)
+def webhook_cases(cases: Iterable[FaultCase], recorder: Recorder) -> Iterator[FaultCase]:
+    """Yield the further cases of the waits with a `Webhook`. Each delays the event, so it allows either outcome."""
     for case in cases:
         if case.fault == SIGNAL_LATE.name and case.step in recorder.record(case).webhook_waits:
-            yield from _webhook_cases(DiscoveredCall(case, recorder))
-
-
-def _webhook_cases(wait: DiscoveredCall) -> Iterator[FaultCase]:
-    """Yield the further cases of a wait that has a `Webhook`. Each delays the event, so it allows either outcome."""
-    for fault in WEBHOOK:
-        yield wait.case(fault.name, fault.story, partial(fault.injectors, wait.typical.step, ACTION), EITHER)
+            wait = DiscoveredCall(case, recorder)
+            for fault in WEBHOOK:
+                yield wait.case(fault.name, fault.story, partial(fault.injectors, case.step, ACTION), EITHER)

@@ -26,13 +26,14 @@ from typing import TYPE_CHECKING
 from amends._definition.declared.steps import StepKind
 from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
-from amends.testing._matrix.cases import EITHER, FORWARD, NO_FAULT, TRANSIENT_FAULTS, baseline_of, rejection_of
+from amends.testing._matrix.cases import EITHER, FORWARD, NO_FAULT, TRANSIENT_FAULTS, baseline_of, both, rejection_of
 from amends.testing._matrix.checks.family import below, path_in
 from amends.testing._matrix.injection import catalogue
 from amends.testing._matrix.injection.faults import ACTION, COMPENSATION, ForcedGiveUp, GivenUp, SignalFault
 from amends.testing._matrix.injection.traces import Trace
-from amends.testing._matrix.planning.discovery import Recorder, calls_of, discovered_cases
+from amends.testing._matrix.planning.discovery import Recorder, calls_of, webhook_cases
 from amends.testing._matrix.planning.function_cases import FunctionCases
+from amends.testing._matrix.planning.point_cases import point_cases
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
@@ -90,7 +91,7 @@ class Explorer:
         self._iterations: dict[Hashable, list[str]] = {}
         self.skipped_paths: dict[str, str] = {}
 
-    def explore(self, baseline: FaultCase, listed: Iterable[FaultCase] | None = None) -> bool:
+    def explore(self, baseline: FaultCase, listed: Sequence[FaultCase] = ()) -> bool:
         """Add the cases of a scenario. Return False, and add only the baseline, if that fails.
 
         Args:
@@ -110,11 +111,11 @@ class Explorer:
         cases = self._cases_for(record)
         # A program may generate new step names in each run, so `known_steps` lets a fault find its step by position.
         start = replace(baseline, known_steps=record.known_steps)
-        first_path_cases = self._placed(cases.all(), start, record) if listed is None else listed
+        first_path_cases = listed or self._placed(cases.all(), start, record)
         self._add(first_path_cases, record, cases.steps())
 
         self._follow_rejections(_Path(replace(start, ends=start.ends | EITHER)))
-        if listed is not None:
+        if listed:
             self._own_steps = {step.name for step in cases.steps()}
         return True
 
@@ -188,8 +189,7 @@ class Explorer:
 
     def _reject(self, start: FaultCase, label: str, reject: InjectorFactory) -> tuple[FaultCase, list[AnyStep]]:
         """Extend a path by a rejection and add its cases. Return the path's start and its new steps."""
-        setup = start.setup
-        start = replace(start, rejections=(*start.rejections, label), setup=lambda: (*setup(), *reject()))
+        start = replace(start, rejections=(*start.rejections, label), setup=both(start.setup, reject))
         record = self._recorder.record(start)
         if not record.is_usable:
             if not record.consistent:
@@ -234,7 +234,8 @@ class Explorer:
         """Add the cases of these steps of a run, and those that they reveal."""
         given = list(cases)
         needed = [case for case in given if self._needs(case.name.removesuffix(f"{case.call}/{case.fault}"))]
-        for case in (*given, *discovered_cases(needed, self._recorder)):
+        at_points = [case for call in calls_of(needed, self._recorder) for case in point_cases(call)]
+        for case in (*given, *at_points, *webhook_cases(needed, self._recorder)):
             self._cases.setdefault(case.name, case)
             if case.step.endswith(f"~{LAUNCH_STEP}"):
                 self._explore_child(case)
@@ -324,8 +325,8 @@ def _on_path(case: FaultCase, start: FaultCase) -> FaultCase:
         has_own_webhook=start.has_own_webhook,
         rejections=start.rejections,
         known_steps=start.known_steps,
-        setup=lambda: (*case.setup(), *start.setup()),
-        troubles=lambda: (*case.troubles(), *start.setup()),
+        setup=both(case.setup, start.setup),
+        troubles=both(case.troubles, start.setup),
     )
 
 

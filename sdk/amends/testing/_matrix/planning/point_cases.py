@@ -12,40 +12,24 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import TYPE_CHECKING
 
 from amends._definition.declared.steps import StepKind
 from amends.testing._matrix.cases import EITHER
 from amends.testing._matrix.checks.invariants import SUCCEEDED
 from amends.testing._matrix.injection.faults import ACTION, COMPENSATION, LOOKUP, Injector, ReplyLost, SoftAbort
 from amends.testing._matrix.injection.point_faults import CRASH, LeftUnknown, PointFault, PointSpec
+from amends.testing._matrix.planning.discovery import CLIENT, DiscoveredCall
 
 if TYPE_CHECKING:
     from amends.testing._matrix.cases import FaultCase, InjectorFactory
-    from amends.testing._matrix.checks.invariants import ObservedCall
     from amends.testing._matrix.injection.point_faults import Visit
 
-CLIENT = "client"
 OF_UNKNOWN = "compensation-of-unknown"
 """The compensation of an action that ran, and whose response nobody has."""
 
 
-class Call(Protocol):
-    """What this module uses of `discovery.DiscoveredCall`."""
-
-    @property
-    def typical(self) -> FaultCase: ...
-    @property
-    def attempts(self) -> Sequence[ObservedCall]: ...
-    @property
-    def visits(self) -> Sequence[Sequence[Visit]]: ...
-    def after(self, injectors: InjectorFactory, call: str = "") -> Self: ...
-    def case(
-        self, fault: str, story: str, injectors: InjectorFactory, ends: frozenset[str] | None = None
-    ) -> FaultCase: ...
-
-
-def point_cases(call: Call) -> Iterator[FaultCase]:
+def point_cases(call: DiscoveredCall) -> Iterator[FaultCase]:
     """Yield the cases at the points of one call. Correct code may turn any of these failures into a rejection."""
     kind = call.typical.call
     points = _by_point(call.visits)
@@ -68,7 +52,9 @@ def point_cases(call: Call) -> Iterator[FaultCase]:
         yield from _cases_of_unknown(call, specs)
 
 
-def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: set[Hashable]) -> Iterator[FaultCase]:
+def _error_path_cases(
+    call: DiscoveredCall, first: PointSpec, known: set[str], branches: set[Hashable]
+) -> Iterator[FaultCase]:
     """Fail the points that are reached only once `first` has failed, or once the handler has given up on it.
 
     `branches` collects the sequences of points that have their `_fallback_cases`.
@@ -96,13 +82,13 @@ def _error_path_cases(call: Call, first: PointSpec, known: set[str], branches: s
             yield from _fallback_cases(call, first_fault)
 
 
-def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
+def _fallback_cases(call: DiscoveredCall, first: PointSpec) -> Iterator[FaultCase]:
     """Retry and compensate a call that has succeeded although `first` failed."""
     step = call.typical.step
     direction = call.typical.direction
     failed = call.after(_injectors(call, first))
 
-    def then(target: Call, fault: str, story: str, injectors: InjectorFactory) -> FaultCase:
+    def then(target: DiscoveredCall, fault: str, story: str, injectors: InjectorFactory) -> FaultCase:
         return target.case(f"{_name(first)}-then-{fault}", f"{_story(first)}; then {story}", injectors, EITHER)
 
     def soft_abort() -> tuple[Injector, ...]:
@@ -124,7 +110,7 @@ def _fallback_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
             yield then(undo, _name(spec), _story(spec), _injectors(undo, spec))
 
 
-def _refused_retry_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
+def _refused_retry_cases(call: DiscoveredCall, first: PointSpec) -> Iterator[FaultCase]:
     """Fail the retry with each error that proves no effect. It proves nothing about the first call, which had one."""
     failed = call.after(_injectors(call, first))
     reached = [visit.point for visits in failed.visits for visit in visits]
@@ -138,7 +124,7 @@ def _refused_retry_cases(call: Call, first: PointSpec) -> Iterator[FaultCase]:
             yield _case(failed, spec, first=first)
 
 
-def _cases_of_unknown(action: Call, specs: Sequence[PointSpec]) -> Iterator[FaultCase]:
+def _cases_of_unknown(action: DiscoveredCall, specs: Sequence[PointSpec]) -> Iterator[FaultCase]:
     """Fail the points of the compensation's branch that finds the work by its key."""
     step = action.typical.step
     persistent_after_effect = [spec for spec in specs if spec.after and spec.persistent]
@@ -197,11 +183,11 @@ def _by_point(attempts: Sequence[Sequence[Visit]]) -> dict[str, list[Visit]]:
     return points
 
 
-def _injectors(call: Call, spec: PointSpec) -> InjectorFactory:
+def _injectors(call: DiscoveredCall, spec: PointSpec) -> InjectorFactory:
     return lambda: (PointFault(call.typical.step, call.typical.direction, spec),)
 
 
-def _case(call: Call, spec: PointSpec, first: PointSpec | None = None) -> FaultCase:
+def _case(call: DiscoveredCall, spec: PointSpec, first: PointSpec | None = None) -> FaultCase:
     specs = (spec,) if first is None else (first, spec)
     name = "-then-".join(map(_name, specs))
     story = "; then ".join(map(_story, specs))

@@ -10,8 +10,6 @@ After it ends, delayed requests reach restarted participants and some time passe
 * the user's checks pass.
 
 The operator also repairs the sagas that the saga has started. They must end too, and keep the same invariants.
-
-The runner uses only the public API and `Environment`, so a case can run on virtual time or over a network.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ from amends.errors import AmendsError, SignalNotExpectedError
 from amends.results import Compensated
 from amends.testing._matrix.cases import COMPENSATED, COMPENSATION_FAILED, NO_FAULT, Record
 from amends.testing._matrix.checks.family import Relative, path_in
-from amends.testing._matrix.checks.invariants import REJECTIONS, SUCCEEDED, History, violations
+from amends.testing._matrix.checks.invariants import REJECTIONS, SUCCEEDED, UNKNOWN, History, violations
 from amends.testing._matrix.checks.outcomes import (
     handlers_recovered,
     reached_limit,
@@ -47,9 +45,10 @@ from amends.testing._matrix.report import Result, findings_of, letter_text, stat
 from amends.testing._matrix.running.script import Script
 from amends.testing._matrix.webhooks import Provider, Wait, Webhook
 from amends.testing._matrix.world import SharedWorld, Trait
-from amends.testing._runtime.journal import Noted
-from amends.testing._runtime.virtual_time import VirtualLoop
-from amends.v1 import operator_service_pb2, saga_pb2, saga_service_pb2
+from amends.testing._runtime.journal import CoordinatorFailed
+from amends.testing._runtime.rehearsal import OperatorRequiredError
+from amends.v1 import saga_pb2, saga_service_pb2
+from amends.v1.operator_service_pb2 import ResolveDeadLetterRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
@@ -59,9 +58,11 @@ if TYPE_CHECKING:
     from amends._client.handle import SagaHandle
     from amends._definition.declared.steps import Step
     from amends.testing._matrix.cases import AnySaga, FaultCase
-    from amends.testing._matrix.environment import Environment
+    from amends.testing._matrix.checks.invariants import ObservedCall
     from amends.testing._matrix.injection.faults import Send
     from amends.testing._matrix.world import End, MatrixSpec, World
+    from amends.testing._runtime.rehearsal import Rehearsal
+    from amends.testing._runtime.virtual_time import VirtualLoop
 
 
 INFORMATIONAL_REASONS = frozenset({saga_pb2.DeadLetter.REASON_ABORT_TOO_LATE, saga_pb2.DeadLetter.REASON_TIMED_OUT})
@@ -90,18 +91,8 @@ REAL_CLOCK_HINT = (
 SHORTEST_REST_S = 15.0
 """How long every case waits after its saga ends. The coordinator sweeps three times in it."""
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timing:
-    """Durations of a case, in seconds on the event loop's clock.
-
-    Attributes:
-        rest_s: How long the result must stay unchanged after the saga ends.
-        too_late_s: A delay longer than the timeout of one attempt.
-    """
-
-    rest_s: float = 300.0
-    too_late_s: float = 10.0
+REST_S = 300.0
+"""How long the result must stay unchanged if the user's code still has work or a timer."""
 
 
 class _Event(NamedTuple):
@@ -123,25 +114,26 @@ class CaseRunner:
     """Runs one case once, and implements `faults.Controls` for its injectors.
 
     Attributes:
-        script: The `Fault` to install in the environment.
+        script: The `Fault` to install in the rehearsal.
+        saga_id: The saga's id. A program may choose its own.
         started: Set once the coordinator has acknowledged the saga's start.
     """
 
-    def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int, timing: Timing | None = None) -> None:
+    _rehearsal: Rehearsal
+
+    def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int) -> None:
         self._matrix = matrix
         self._case = case
         self._seed = seed
-        self._timing = timing or Timing()
         self._requests = KeyedRequests(matrix.key_conflicts, self.warn)
         self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits, self._requests)
         self.started = asyncio.Event()
 
-        self._active_environment: Environment | None = None
         self._world: object = None
         self._context = Context()
         self._providers: list[Provider] = []
         self._begin_s = 0.0
-        self._saga_id = matrix.saga_id
+        self.saga_id = matrix.saga_id
         self._delayed: list[Send] = []
         self._killed: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -157,11 +149,6 @@ class CaseRunner:
         self._collector = Collector()
 
     @property
-    def saga_id(self) -> str:
-        """The saga's ID. A program may choose its own."""
-        return self._saga_id
-
-    @property
     def deadline_s(self) -> float:
         """See `faults.Controls`."""
         path = path_in(self._case.step)
@@ -169,11 +156,6 @@ class CaseRunner:
             if relative.path == path and relative.saga is not None:
                 return relative.begin_s + timeout_of(relative.saga).total_seconds()
         return self._begin_s + timeout_of(self._matrix.saga).total_seconds()
-
-    @property
-    def too_late_s(self) -> float:
-        """See `faults.Controls`."""
-        return self._timing.too_late_s
 
     async def kill(self) -> NoReturn:
         """See `faults.Controls`."""
@@ -193,7 +175,7 @@ class CaseRunner:
 
     async def restart(self, participant: str) -> None:
         """See `faults.Controls`."""
-        await self._environment.restart(participant)
+        await self._rehearsal.restart(participant)
 
     def keep(self, send: Send) -> None:
         """See `faults.Controls`."""
@@ -205,23 +187,24 @@ class CaseRunner:
             send = self._delayed.pop(0)
             await send()
 
-    async def run(self, environment: Environment, world: World) -> None:
-        """Run and check the case. The environment must have `script` installed."""
-        self._active_environment = environment
+    async def run(self, rehearsal: Rehearsal, world: World) -> None:
+        """Run and check the case. The rehearsal must have `script` installed."""
+        self._rehearsal = rehearsal
         self._world = world.world if isinstance(world, SharedWorld) else world
         self._context = copy_context()
         self._begin_s = asyncio.get_running_loop().time()
-        with self.script.points.watching(lambda text: environment.note(Noted(text))):
-            await self._run(environment, world)
+        with self.script.points.watching(rehearsal.note):
+            await self._run(world)
 
-    async def _run(self, environment: Environment, world: World) -> None:
+    async def _run(self, world: World) -> None:
         try:
             handle = await self._start()
             self.started.set()
             self._serve_waits(None)
             saga = await self._until_ended()
-            for fault in environment.coordinator_faults():
-                self.add_finding(f"the coordinator itself failed: {fault}")
+            for entry in self._rehearsal.journal:
+                if isinstance(entry.what, CoordinatorFailed):
+                    self.add_finding(f"the coordinator itself failed: {entry.what.error}")
             if saga is not None:
                 await self._check_stable(saga)
                 self._check_result(saga, handle.end(saga))
@@ -229,7 +212,7 @@ class CaseRunner:
                 await self._check_world(world, handle.end(saga))
 
             for provider in self._providers:
-                await provider.check(self._saga_id, has_crashed=self.script.incarnation > 1)
+                await provider.check(self.saga_id, has_crashed=self.script.incarnation > 1)
         finally:
             for task in self._tasks:
                 if task.done() and not task.cancelled() and task.exception():
@@ -247,8 +230,8 @@ class CaseRunner:
         emit(warning, collector=self._collector, repeat=True)
 
     def timeline(self, *, details: bool) -> str:
-        """See `Environment`. It is empty if the case has not started."""
-        return "" if self._active_environment is None else self._active_environment.timeline(details=details)
+        """See `Rehearsal.timeline`. It is empty if the case has stopped before its world was open."""
+        return "" if self._world is None else self._rehearsal.timeline(details=details)
 
     def result(self) -> Result:
         """Return the result of the case."""
@@ -277,18 +260,18 @@ class CaseRunner:
         )
 
     async def _start(self) -> SagaHandle[Any]:
-        return await self._environment.client.start(
-            self._matrix.saga, self._matrix.input, saga_id=self._saga_id, metadata=self._matrix.metadata
+        return await self._rehearsal.client.start(
+            self._matrix.saga, self._matrix.input, saga_id=self.saga_id, metadata=self._matrix.metadata
         )
 
     def _unchecked_steps(self) -> frozenset[str]:
-        """The steps whose outcome the observed calls do not decide."""
-        return frozenset(step for saga_id, step in self._resolved if saga_id == self._saga_id)
+        """The steps whose outcome the observed calls do not decide, although no operator has resolved them."""
+        return frozenset()
 
     async def _until_ended(self) -> saga_pb2.Saga | None:
         """Return the saga once it has ended with no open dead letter, or None if it does not end in this case."""
         while True:
-            saga = await self._environment.settled(self._saga_id)
+            saga = await self._settled(self.saga_id)
             has_ended = saga.state in ENDED
             letters = list(_open_letters(saga))
             letters += await self._letters_of_relatives(has_ended=has_ended)
@@ -308,14 +291,29 @@ class CaseRunner:
             if not any(settled):
                 return self._give_up(saga, "and no retry helps")
 
+    async def _settled(self, saga_id: str) -> saga_pb2.Saga:
+        """Return the saga once it has ended or needs an operator."""
+        try:
+            return await self._rehearsal.settled(saga_id)
+        except OperatorRequiredError as parked:
+            return parked.saga
+
     def _retry_may_double(self, letter: saga_pb2.DeadLetter) -> bool:
-        if letter.reason not in UNANSWERED_REASONS:
+        """Whether a fault has hidden the outcome of a call with `Guarantee.NONE`, which may have taken effect."""
+        calls = self._attempts(letter)
+        if letter.reason not in UNANSWERED_REASONS or not calls or calls[-1].is_repeatable:
             return False
 
-        is_delayed = bool(self._delayed)
-        return self.script.retry_may_double(
-            letter.saga_id, letter.step, _direction(letter), has_delayed_requests=is_delayed
-        )
+        last = calls[-1]
+        if not last.replies:
+            return bool(self._delayed)
+        if last.replies[-1] != UNKNOWN:
+            return last.replies[-1] == SUCCEEDED
+
+        # A handler that has failed by itself is retried, so that the case reports one that always fails.
+        target = (self.script.path(letter.saga_id) + last.step, last.direction)
+        was_hit = any(injector.fire_count and injector.at == target for injector in self.script.injectors)
+        return was_hit or last.incarnation < self.script.incarnation
 
     def _leave_to_operator(self, saga: saga_pb2.Saga, letter: saga_pb2.DeadLetter) -> None:
         """End a case at a call that is rightly parked. Only a person can find out whether it has run."""
@@ -325,7 +323,7 @@ class CaseRunner:
 
     async def _letters_of_relatives(self, *, has_ended: bool) -> list[saga_pb2.DeadLetter]:
         """Return their open dead letters. Once the saga has ended, first wait for those that outlive it."""
-        fetch = self._environment.settled if has_ended else self._environment.client.get
+        fetch = self._settled if has_ended else self._rehearsal.client.get
         sagas: dict[str, saga_pb2.Saga] = {}
         # More relatives may start during each wait.
         while unfetched := [saga_id for saga_id in self.script.relatives if saga_id not in sagas]:
@@ -354,35 +352,20 @@ class CaseRunner:
         if letter.reason in INTERNAL_ERROR_REASONS:
             self.add_finding(f"an internal coordinator error opened a dead letter: {letter_text(letter)}")
 
-        operator = OperatorServiceStub(self._environment.channel)
         try:
             if letter.reason in INFORMATIONAL_REASONS:
-                await operator.ResolveDeadLetter(
-                    operator_service_pb2.ResolveDeadLetterRequest(
-                        dead_letter_id=letter.dead_letter_id,
-                        resolution=saga_pb2.RESOLUTION_HAPPENED,
-                        reason="read",
-                    )
-                )
+                await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED, "read")
             elif _direction(letter) == ACTION and self._was_only_rejected(letter):
                 self._resolved.add((letter.saga_id, letter.step))
-                await operator.ResolveDeadLetter(
-                    operator_service_pb2.ResolveDeadLetterRequest(
-                        dead_letter_id=letter.dead_letter_id,
-                        resolution=saga_pb2.RESOLUTION_DID_NOT_HAPPEN,
-                        reason="the participant rejected every request",
-                    )
+                await self._resolve(
+                    letter, saga_pb2.RESOLUTION_DID_NOT_HAPPEN, "the participant rejected every request"
                 )
             else:
                 # `_retry_may_double` has ruled out that a call with `Guarantee.NONE` took effect.
-                is_forced = not self.script.relies_on_key(letter.saga_id, letter.step, _direction(letter))
+                is_forced = not any(call.is_repeatable for call in self._attempts(letter))
                 # A compensation after a refused attempt is allowed, so that the world's check shows what it removes.
                 is_forced |= _direction(letter) != ACTION and letter.reason == letter.REASON_OUTCOME_UNKNOWN
-                await operator.RetryDeadLetter(
-                    operator_service_pb2.RetryDeadLetterRequest(
-                        dead_letter_id=letter.dead_letter_id, reason="the fault is lifted", forced=is_forced
-                    )
-                )
+                await self._rehearsal.retry(letter.dead_letter_id, reason="the fault is lifted", forced=is_forced)
         except grpc.aio.AioRpcError as refusal:
             # Both refusals are normal: a later round repeats the retry, or the dead letter has already closed.
             if error_reason(refusal) not in ("RETRY_OUT_OF_ORDER", "DEAD_LETTER_CLOSED"):
@@ -390,10 +373,18 @@ class CaseRunner:
             return False
         return True
 
+    async def _resolve(self, letter: saga_pb2.DeadLetter, resolution: saga_pb2.Resolution.ValueType, why: str) -> None:
+        request = ResolveDeadLetterRequest(dead_letter_id=letter.dead_letter_id, resolution=resolution, reason=why)
+        await OperatorServiceStub(self._rehearsal.channel).ResolveDeadLetter(request)
+
+    def _attempts(self, letter: saga_pb2.DeadLetter) -> list[ObservedCall]:
+        """Return the attempts of a dead letter's call."""
+        calls = self.script.calls_of(letter.saga_id)
+        return [call for call in calls if (call.step, call.direction) == (letter.step, _direction(letter))]
+
     def _was_only_rejected(self, letter: saga_pb2.DeadLetter) -> bool:
         """Whether the handler rejects an action whose outcome is unknown. Unless it seals that, no retry settles it."""
-        calls = self.script.calls_of(letter.saga_id)
-        calls = [call for call in calls if (call.step, call.direction) == (letter.step, ACTION)]
+        calls = self._attempts(letter)
         # A tried child that has rolled back without proof has no reply, and cannot be retried either.
         replies = [reply for call in calls for reply in ([call.outcome] if call.is_child else call.replies)]
         # A crash may have lost an injected rejection, which only a call that is never repeated cannot get again.
@@ -420,11 +411,12 @@ class CaseRunner:
         if self._delayed and await self._is_past_settle_delay(ended):
             self._delayed.clear()  # The user has promised that no request arrives this late.
         if self._delayed:
-            await self._environment.restart()  # exposes participants that keep idempotency keys only in memory
+            # The restart exposes participants that keep idempotency keys only in memory.
+            await self._rehearsal.restart(*self._rehearsal.participants)
         await self.arrive()
         await self._rest()
 
-        later = await self._environment.client.get(self._saga_id)
+        later = await self._rehearsal.client.get(self.saga_id)
         for letter in _open_letters(later):
             if letter not in _open_letters(ended):
                 self.add_finding(f"a dead letter was opened after the end: {letter_text(letter)}")
@@ -442,17 +434,16 @@ class CaseRunner:
         histories = [self._history(self.script.saga, root)]
         for relative in list(self.script.relatives.values()):
             if relative.saga is not None:
-                child = await self._environment.client.get(relative.saga_id)
+                child = await self._rehearsal.client.get(relative.saga_id)
                 histories.append(self._history(relative.saga, child))
         return any(history.is_ruled_out(*step) for history in histories for step in history.executions())
 
     async def _rest(self) -> None:
         """Wait for late work. Stop early if only the coordinator is left, whose idle sweeps would dominate a case."""
-        loop = asyncio.get_running_loop()
-        first_s = min(self._timing.rest_s, SHORTEST_REST_S)
-        await asyncio.sleep(first_s)
-        if not isinstance(loop, VirtualLoop) or loop.pacer.has_timers or not all(task.done() for task in self._tasks):
-            await asyncio.sleep(self._timing.rest_s - first_s)
+        await asyncio.sleep(SHORTEST_REST_S)
+        loop = cast("VirtualLoop", asyncio.get_running_loop())
+        if loop.pacer.has_timers or not all(task.done() for task in self._tasks):
+            await asyncio.sleep(REST_S - SHORTEST_REST_S)
 
     def _check_result(self, saga: saga_pb2.Saga, end: End) -> None:
         """Check the final state against the case, and the calls against the invariants."""
@@ -465,14 +456,9 @@ class CaseRunner:
 
         self._state = state
         self._actions = _action_states(saga)
-        history = History(
-            saga=self.script.saga,
-            calls=self.script.calls_of(self._saga_id),
-            state=state,
-            actions=self._actions,
-            abort_accepted=self._abort_accepted,
-            settled_by_hand=self._unchecked_steps(),
-        )
+        history = self._history(self.script.saga, saga)
+        unchecked = history.settled_by_hand | self._unchecked_steps()
+        history = replace(history, abort_accepted=self._abort_accepted, settled_by_hand=unchecked)
 
         if self.script.triggered:
             self._check_demands(saga, history)
@@ -487,7 +473,7 @@ class CaseRunner:
         relatives = self.script.relatives.values()
         sagas = [(self._matrix.saga, root)]
         for relative in list(relatives):
-            saga = await self._environment.client.get(relative.saga_id)
+            saga = await self._rehearsal.client.get(relative.saga_id)
             if saga.state not in ENDED and root.state in ENDED:
                 self.add_finding(f"L1: {relative.saga_id} is {state_text(saga)} and never ends")
             if relative.saga is not None:
@@ -509,13 +495,13 @@ class CaseRunner:
                     f"{saga.saga_id} has {len(saga.dead_letters)} dead letters and sent {notice_count} notices"
                 )
 
-    def _history(self, definition: AnySaga, child: saga_pb2.Saga) -> History:
+    def _history(self, definition: AnySaga, saga: saga_pb2.Saga) -> History:
         return History(
             saga=definition,
-            calls=self.script.calls_of(child.saga_id),
-            state=state_text(child),
-            actions=_action_states(child),
-            settled_by_hand=frozenset(step for saga_id, step in self._resolved if saga_id == child.saga_id),
+            calls=self.script.calls_of(saga.saga_id),
+            state=state_text(saga),
+            actions=_action_states(saga),
+            settled_by_hand=frozenset(step for saga_id, step in self._resolved if saga_id == saga.saga_id),
         )
 
     def _check_demands(self, saga: saga_pb2.Saga, history: History) -> None:
@@ -546,19 +532,13 @@ class CaseRunner:
     async def _check_world(self, world: World, end: End) -> None:
         self._findings += await findings_of(lambda: world.check(end), "check")
 
-    @property
-    def _environment(self) -> Environment:
-        if self._active_environment is None:
-            raise RuntimeError("the case has not started")
-        return self._active_environment
-
     def _kill(self) -> None:
         self.script.incarnation += 1
-        self._environment.kill()
+        self._rehearsal.kill()
 
     def _serve_waits(self, child: Relative | None) -> None:
         """Send the signals of the saga or of a new child, and interrupt its timers as the case says."""
-        saga_id = child.saga_id if child else self._saga_id
+        saga_id = child.saga_id if child else self.saga_id
         path = child.path if child else ""
         saga = child.saga if child else self.script.saga
         owner = saga.name if child and saga else ""
@@ -632,7 +612,7 @@ class CaseRunner:
         provider = Provider(
             message,
             controls=self,
-            environment=self._environment,
+            rehearsal=self._rehearsal,
             world=self._world,
             progress=self.script.progress,
             wait=self.script.waits[saga_id, step],
@@ -690,7 +670,7 @@ class CaseRunner:
     async def _signal(self, saga_id: str, step: str, message: object) -> bool:
         event = message if isinstance(message, _Event) else _Event(step, message, "")
         try:
-            await self._environment.client.signal(saga_id, event.signal, event.value, event_id=event.id)
+            await self._rehearsal.client.signal(saga_id, event.signal, event.value, event_id=event.id)
         except AmendsError as error:
             if not isinstance(error, SignalNotExpectedError):
                 self.add_finding(f"the signal of {signal_of(step) or step} failed: {error}")
@@ -698,9 +678,9 @@ class CaseRunner:
         return True
 
     async def _abort(self) -> None:
-        request = saga_service_pb2.AbortSagaRequest(saga_id=self._saga_id, reason="the fault matrix aborts")
+        request = saga_service_pb2.AbortSagaRequest(saga_id=self.saga_id, reason="the fault matrix aborts")
         try:
-            await SagaServiceStub(self._environment.channel).AbortSaga(request)
+            await SagaServiceStub(self._rehearsal.channel).AbortSaga(request)
         except grpc.aio.AioRpcError as refusal:
             if error_reason(refusal) == "PAST_POINT_OF_NO_RETURN":
                 self._abort_accepted = bool(self._abort_accepted)  # False, unless an earlier abort was accepted

@@ -220,7 +220,7 @@ class ProgramRunner(CaseRunner):
         self._unanswered.discard((kind, step))
 
         self.recording.answered(response)
-        self._saga_id = self.recording.saga_id
+        self.saga_id = self.recording.saga_id
         self._opened.set()
         await self._reach(step, f"after-{kind}")
         return response
@@ -271,7 +271,7 @@ class ProgramRunner(CaseRunner):
         self.recording.points[step, point] = None
         for injector in self.script.injectors:
             if isinstance(injector, AbortBeforeCommit) and injector.fires(step, point):
-                await self._environment.client.abort(self._saga_id)  # retried if the coordinator is killed
+                await self._rehearsal.client.abort(self.saga_id)  # retried if the coordinator is killed
             elif isinstance(injector, ClientCrash) and injector.fires(step, point):
                 await self.crash_client(restart=injector.restart)
                 raise asyncio.CancelledError
@@ -281,11 +281,11 @@ class ProgramRunner(CaseRunner):
         await self._opened.wait()
         if not self.recording.points:
             raise self._error or DefinitionError("the program of a fault matrix must open a saga with its client")
-        return self._environment.client.handle(self.recording.name, self._saga_id)
+        return self._rehearsal.client.handle(self.recording.name, self.saga_id)
 
     def _launch(self) -> None:
         self._run_has_opened = False
-        client = _Client(self._environment.channel, self)
+        client = _Client(self._rehearsal.channel, self)
         task = self._spawn(self._run_program(client))
         self._runs.append((client, task))
 
@@ -303,7 +303,7 @@ class ProgramRunner(CaseRunner):
     def _unchecked_steps(self) -> frozenset[str]:
         # The coordinator has no intent for a step that it refused to add.
         rejected = {name for name in self._names if self._actions.get(name, REJECTED) == REJECTED}
-        return super()._unchecked_steps() | self.recording.effects | rejected
+        return frozenset(self.recording.effects | rejected)
 
     def _is_excused(self, saga: saga_pb2.Saga, history: History) -> bool:
         """A program chooses the outcome itself after a timeout of its own, or when a step reaches a limit."""
@@ -384,6 +384,11 @@ class AbortBeforeCommit(Injector):
         super().__init__("", "before-commit")
 
 
+def abort_before_commit() -> tuple[Injector, ...]:
+    """Create the injector that rolls a program's saga back."""
+    return (AbortBeforeCommit(),)
+
+
 class ProgramCases(Cases):
     """The cases of one path through a program."""
 
@@ -406,7 +411,7 @@ class ProgramCases(Cases):
                 fault="abort-before-commit",
                 story="the saga is aborted just before the commit",
                 ends=BACK,
-                troubles=lambda: (AbortBeforeCommit(),),
+                troubles=abort_before_commit,
             )
 
     def may_branch_at(self, step: AnyStep, unseen: Sequence[AnyStep]) -> bool:
@@ -453,10 +458,10 @@ class ProgramCases(Cases):
         )
 
     def _rolled_back(self, step: AnyStep) -> InjectorFactory:
-        return lambda: (AbortBeforeCommit(),)
+        return abort_before_commit
 
     def any_rollback(self) -> InjectorFactory:
-        return lambda: (AbortBeforeCommit(),)
+        return abort_before_commit
 
 
 def _returns_to_client(step: AnyStep) -> bool:

@@ -26,11 +26,11 @@ from amends._functions.runs.replaying_run import Run
 from amends._protocol.saga_functions import LAUNCH_STEP
 from amends.errors import DefinitionError
 from amends.testing._matrix.cases import COMMITTED, EITHER, NO_FAULT, AnySaga, Cases, FaultCase, InjectorFactory
-from amends.testing._matrix.checks.family import known_signals
+from amends.testing._matrix.checks.family import check_signals, known_signals
 from amends.testing._matrix.injection.faults import COMPENSATION
 from amends.testing._matrix.report import Result, advice_for_stop, findings_of, merged, stop_text
 from amends.testing._matrix.running.case_runner import CaseRunner
-from amends.testing._matrix.running.client_driven import AbortBeforeCommit, ProgramRunner, Recording
+from amends.testing._matrix.running.client_driven import ProgramRunner, Recording, abort_before_commit
 from amends.testing._matrix.running.races import Search, explore, open_world, run_scheduled
 from amends.testing._matrix.running.remote_advice import explained
 from amends.testing._matrix.world import (
@@ -50,7 +50,6 @@ from amends.testing._runtime.schedules import Point, Schedule
 from amends.testing._runtime.virtual_time import StuckError, run
 
 if TYPE_CHECKING:
-    from amends.testing._matrix.environment import Environment
     from amends.testing._matrix.injection.faults import Send
     from amends.testing._runtime.fault import CallSite, WriteSite
     from amends.testing._runtime.rehearsal import Rehearsal
@@ -123,11 +122,8 @@ class ConcurrentSagas:
         forbid: Collection[Trait],
         signals: Mapping[str, object],
         metadata: Mapping[str, str] | None,
-        environment: Callable[[Rehearsal], Environment],
     ) -> None:
         self._members = members
-        self._world = world
-        self._environment = environment
         sagas = [saga for member in members if (saga := _saga_of(member)) is not None]
         self.name = name or (sagas[0].name if sagas else "saga")
         self._spec = MatrixSpec(
@@ -135,11 +131,7 @@ class ConcurrentSagas:
         )
         if metadata and not sagas:
             raise DefinitionError("metadata= applies only to declared sagas; a program passes its own to client.open")
-        waits = [wait for saga in sagas for wait in known_signals(saga, signals).items()]
-        names = {name for name, _ in waits}
-        optional = {name for name, is_optional in waits if is_optional}
-        if signals.keys() | optional != names:
-            raise DefinitionError(f"signals= must have exactly the wait_for steps of the sagas: {sorted(names)}")
+        check_signals(sagas, signals, "the sagas")
         self._with_locks = [number for number, member in enumerate(members) if _has_locks(member)]
         self._plans = {case.name: (case, plan) for case, plan in self._all_plans()}
 
@@ -218,8 +210,8 @@ class ConcurrentSagas:
         calls: list[RemoteCall] = []
 
         async def main() -> None:
-            async with open_world(self._world, together) as (world, rehearsal):
-                findings.extend(await together.run(self._environment(rehearsal), world))
+            async with open_world(self._spec.world, together) as (world, rehearsal):
+                findings.extend(await together.run(rehearsal, cast("ConcurrentWorld", world)))
             warnings.extend(rehearsal.warnings)
             calls.extend(remote_calls(rehearsal))
 
@@ -251,9 +243,9 @@ class ConcurrentSagas:
     def _runner(self, number: int, case: FaultCase, seed: int) -> CaseRunner:
         member = self._members[number]
         spec = replace(self._spec, saga_id=_saga_id(number))
-        if (pair := _pair(member)) is None:
-            return ProgramRunner(replace(spec, signals={}), cast("Program", member), case, seed=seed)
-        saga, saga_input = pair
+        if not isinstance(member, tuple):
+            return ProgramRunner(replace(spec, signals={}), member, case, seed=seed)
+        saga, saga_input = member
         signals = {name: spec.signals[name] for name in known_signals(saga, spec.signals) if name in spec.signals}
         return CaseRunner(replace(spec, saga=saga, input=saga_input, signals=signals), case, seed=seed)
 
@@ -268,17 +260,9 @@ def _replicas_share_data(run_once: Callable[[], Result], plan: _Plan) -> bool:
     return run_scheduled(run_once, scheduler).consistent
 
 
-def _pair(member: object) -> tuple[AnySaga, object] | None:
-    return cast("tuple[AnySaga, object]", member) if isinstance(member, tuple) else None
-
-
 def _saga_of(member: Member) -> AnySaga | None:
     """Return a member's declared saga, or None for a program."""
-    pair = _pair(member)
-    if pair is None:
-        return None
-    saga, _ = pair
-    return saga
+    return member[0] if isinstance(member, tuple) else None
 
 
 def _has_locks(member: Member) -> bool:
@@ -293,7 +277,7 @@ def _saga_id(number: int) -> str:
 def _rollbacks(member: Member) -> Mapping[str, InjectorFactory]:
     saga = _saga_of(member)
     if saga is None:
-        return {"": lambda: (AbortBeforeCommit(),)}
+        return {"": abort_before_commit}
     return Cases(saga).latest_rollbacks()
 
 
@@ -313,7 +297,7 @@ class _Together(RunFactory):
         self._scheduler = scheduler
         self._starts_after = {later: runners[earlier] for earlier, later in pairwise(start_order)}
 
-    async def run(self, environment: Environment, world: ConcurrentWorld) -> list[str]:
+    async def run(self, rehearsal: Rehearsal, world: ConcurrentWorld) -> list[str]:
         """Run the sagas, and return what the world's check finds."""
         if not callable(getattr(world, "check_all", None)):
             raise DefinitionError(
@@ -324,7 +308,7 @@ class _Together(RunFactory):
         lanes = self._scheduler.open([runner.saga_id for runner in self._runners])
         for lane, share in zip(lanes, shares, strict=True):
             with lane.entered():
-                tasks.append(asyncio.create_task(self._run_saga(lane.number, environment, share), name=lane.name))
+                tasks.append(asyncio.create_task(self._run_saga(lane.number, rehearsal, share), name=lane.name))
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -338,10 +322,10 @@ class _Together(RunFactory):
             return []
         return await findings_of(lambda: world.check_all(ends), "check_all")
 
-    async def _run_saga(self, number: int, environment: Environment, share: SharedWorld) -> None:
+    async def _run_saga(self, number: int, rehearsal: Rehearsal, share: SharedWorld) -> None:
         if (earlier := self._starts_after.get(number)) is not None:
             await earlier.started.wait()
-        await self._runners[number].run(environment, share)
+        await self._runners[number].run(rehearsal, share)
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """See `Fault`."""

@@ -100,7 +100,7 @@ class Script(RunFactory):
 
     async def call(self, site: CallSite, send: Send) -> Answer:
         """Wrap and record a call."""
-        site = replace(site, step=self._path(site.saga_id) + site.step)
+        site = replace(site, step=self.path(site.saga_id) + site.step)
         observed = ObservedCall(
             saga_id=site.saga_id if site.saga_id in self.relatives else "",
             step=site.step,
@@ -132,7 +132,7 @@ class Script(RunFactory):
         path = ""
         if site.parent_saga_id:
             last_segment = path_of(*site.parent_call) if site.parent_call else HANDLER
-            path = self._path(site.parent_saga_id) + last_segment
+            path = self.path(site.parent_saga_id) + last_segment
         site = with_path(site, path)
 
         for injector in self.injectors:
@@ -160,14 +160,14 @@ class Script(RunFactory):
     def commit(self, site: CallSite) -> None:
         """In a participant, just before a barrier commits."""
         for injector in self.injectors:
-            injector.before_commit(replace(site, step=self._path(site.saga_id) + site.step))
+            injector.before_commit(replace(site, step=self.path(site.saga_id) + site.step))
 
     def new_run(self, saga_id: str, *arguments: Any) -> Run:
         """See `RunFactory`. A handler may start a function that the matrix does not follow."""
         trace = self._trace(saga_id)
         if trace is None:
             return Run(saga_id, *arguments)
-        return TracedRun(trace, self._path(saga_id), self.injectors, saga_id, *arguments)
+        return TracedRun(trace, self.path(saga_id), self.injectors, saga_id, *arguments)
 
     def forces_replay(self) -> bool:
         """See `RunFactory`. Two cases replay each step: `no-fault`, and `replayed` once it has left that path.
@@ -182,40 +182,22 @@ class Script(RunFactory):
         if str(answer.outcome) == SUCCEEDED or answer.full_limit:
             self._streaks.pop(site.key, None)
             return 0.0
-        step = self._path(site.saga_id) + site.step
+        step = self.path(site.saga_id) + site.step
         active = (injector for injector in self.injectors if injector.targets(step, site.direction))
         return self._streaks[site.key].add(active)
 
     def calls_of(self, saga_id: str) -> list[ObservedCall]:
         """Return the attempts and the children of one saga, in start order and without its path."""
         owner = saga_id if saga_id in self.relatives else ""
-        path = self._path(saga_id)
+        path = self.path(saga_id)
         child_calls = [relative.call for relative in self.relatives.values() if relative.call]
         calls = self.calls + child_calls
         saga_calls = (replace(call, step=call.step.removeprefix(path)) for call in calls if call.saga_id == owner)
         return sorted(saga_calls, key=lambda call: call.order)
 
-    def relies_on_key(self, saga_id: str, step: str, direction: str) -> bool:
-        """Whether a call has been sent, and its participant has promised to deduplicate a repeat."""
-        calls = self.calls_of(saga_id)
-        return any(call.is_repeatable for call in calls if (call.step, call.direction) == (step, direction))
-
-    def retry_may_double(self, saga_id: str, step: str, direction: str, *, has_delayed_requests: bool) -> bool:
-        """Whether a fault has hidden the outcome of a call with `Guarantee.NONE`, which may have taken effect."""
-        calls = [call for call in self.calls_of(saga_id) if (call.step, call.direction) == (step, direction)]
-        if not calls or calls[-1].is_repeatable:
-            return False
-
-        last = calls[-1]
-        if not last.replies:
-            return has_delayed_requests
-        if last.replies[-1] != UNKNOWN:
-            return last.replies[-1] == SUCCEEDED
-
-        # A handler that has failed by itself is retried, so that the case reports one that always fails.
-        target = (self._path(saga_id) + step, direction)
-        was_hit = any(injector.fire_count and injector.at == target for injector in self.injectors)
-        return was_hit or last.incarnation < self.incarnation
+    def path(self, saga_id: str) -> str:
+        """Return what precedes the names of a saga's steps."""
+        return self.relatives[saga_id].path if saga_id in self.relatives else ""
 
     async def _deliver(self, site: CallSite, observed: ObservedCall, send: Send) -> Answer:
         """Send one copy of a request, and record and check the handler's own answer."""
@@ -264,9 +246,6 @@ class Script(RunFactory):
         saga = self.saga if saga_id == self._controls.saga_id else relative and relative.saga
         return saga if isinstance(saga, Trace) else None
 
-    def _path(self, saga_id: str) -> str:
-        return self.relatives[saga_id].path if saga_id in self.relatives else ""
-
     async def _follow(self, site: WriteSite, path: str) -> None:
         """Record the first and the last write of a saga that another has started."""
         if site.saga_id not in self.relatives:
@@ -307,7 +286,7 @@ class Script(RunFactory):
 
         owner = parent.saga_id if parent else ""
         call = ObservedCall(
-            saga_id=owner, step=self._path(owner) + name, direction=direction, key=path, attempt=1, order=self._next()
+            saga_id=owner, step=self.path(owner) + name, direction=direction, key=path, attempt=1, order=self._next()
         )
         call.is_child = True
         # The parent does not wait for a detached child, so the start is the whole call.
