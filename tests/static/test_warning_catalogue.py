@@ -11,7 +11,7 @@ from tests.support.processes import CHECKOUT
 
 pytestmark = pytest.mark.slow
 
-AGENT_ADAPTERS = ("adk/", "langgraph/", "langgraph/_versions.py")
+AGENT_ADAPTERS = ("adk/", "langgraph/")
 
 OTHER_WARNINGS = {
     "_client/rpc/notices.py": 1,

@@ -23,7 +23,6 @@ from langgraph.types import CachePolicy, Command, Send, interrupt
 
 from amends.langgraph import _internals as lg
 from amends.langgraph._thread import GraphRunError
-from amends.langgraph._versions import warn_if_untested
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import CheckpointTuple
@@ -52,7 +51,10 @@ async def check_langgraph() -> None:
         raise refusal from error
     if not all(results):
         raise refusal
-    warn_if_untested(log, "langgraph", version, TESTED_VERSION)
+    if version.split(".")[:2] != TESTED_VERSION.split("."):
+        log.warning(
+            "amends.langgraph is tested with langgraph %s, not %s. Its self-check passed", TESTED_VERSION, version
+        )
     _passed = True
 
 

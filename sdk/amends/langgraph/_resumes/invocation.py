@@ -154,7 +154,7 @@ class Invocation:
             self._merged = merge_configs(graph.config, config)
         self.thread = Thread(getattr(graph, "checkpointer", None), self._merged, saga_id)
         self._turn = Turn(self.thread)
-        self._edits = Edits(graph, self.thread, saga_id, options.get("interrupt_before"))
+        self._edits = Edits(graph, self.thread, options.get("interrupt_before"))
         self.labels = {THREAD_LABEL: self.thread.id[:256]}
         self._metadata = {SAGA_KEY: saga_id}
         if self._starts:
@@ -199,7 +199,7 @@ class Invocation:
             raise GraphRunError(TIME_TRAVEL)
         latest = await thread.get()
         await self._is_late_repeat(latest.config if latest else {})
-        self._saga_head = await thread.latest_of(self._saga_id)
+        self._saga_head = await thread.saga_head()
         if self._saga_head is None:
             await self._check_new_saga(client, latest)
 
@@ -233,7 +233,7 @@ class Invocation:
         try:
             saga = await client.get(saga_id)
         except SagaNotFoundError:
-            return not await Thread(self.thread.saver, self._merged, saga_id).notes(FINAL_NOTE)
+            return not await self.thread.of_saga(saga_id).notes(FINAL_NOTE)
         return saga.state in ROLLBACK_STATES or (saga.abort_requested and not saga.point_of_no_return_passed)
 
     async def _cutoff(self, client: SagaClient, saga_id: str) -> str | None:
@@ -243,7 +243,7 @@ class Invocation:
         """
         if not await self._has_rolled_back(client, saga_id):
             return None
-        thread = Thread(self.thread.saver, self._merged, saga_id)
+        thread = self.thread.of_saga(saga_id)
         requests = [(max(checkpoint_ids), step) for step, checkpoint_ids in await thread.notes(STEP_NOTE)]
         # The earliest request of a step comes last, and so replaces the others.
         first_requests = {step: checkpoint_id for checkpoint_id, step in sorted(requests, reverse=True)}
@@ -294,7 +294,7 @@ class Invocation:
                 self._shown_ids = pending if returned.intersection(pending) else []
         async with self._turn.take(saga_is_open, wait):
             if not self._turn.is_start:
-                self._saga_head = await self.thread.latest_of(self._saga_id)
+                self._saga_head = await self.thread.saga_head()
             elif self._turn.waited:
                 await self.inspect(client)  # another saga may have taken the thread
             if resume is not None and self._turn.overlapped:
@@ -323,7 +323,7 @@ class Invocation:
 
     async def _pause(self, state: StateSnapshot) -> _Pause:
         """Identify the pause at which the saga's last run has stopped, or to which `update_state` has led."""
-        heads = (await self.thread.heads(self._saga_id)).values()
+        heads = (await self.thread.heads()).values()
         latest = max([self._edits.breakpoint, *(head.checkpoint["id"] for head in heads)])
         unanswered = await self._unanswered(state)
         return _Pause(latest, sorted(interrupt.id for interrupt in unanswered))
@@ -354,9 +354,13 @@ class Invocation:
     async def restore(self, client: SagaClient) -> None:
         """Remove the work of sagas that have rolled back from the state with which a new saga starts."""
         if self.is_new:
-            channels = cast("Any", self._graph).channels  # an edit of a key with a reducer includes the undone work
-            keys = [key for key in self._graph.stream_channels_list if isinstance(channels[key], LastValue)]
+            keys = self._keys_of(LastValue)  # an edit of a key with a reducer includes the undone work
             await restore(self.thread, partial(self._cutoff, client), keys)
+
+    def _keys_of(self, kind: type) -> list[str]:
+        """Return the state's keys whose channels are of this kind."""
+        channels = cast("Any", self._graph).channels
+        return [key for key in self._graph.stream_channels_list if isinstance(channels[key], kind)]
 
     async def prepare(self) -> None:
         """Turn the input for a thread that already runs this saga into one that is safe to repeat."""
@@ -400,7 +404,7 @@ class Invocation:
             if edited.checkpoint["id"] < head.checkpoint["id"]:
                 raise GraphRunError(f"subgraph {namespace!r} was forked outside run_graph; {TIME_TRAVEL}")
             await self._edits.check(namespace)
-        saved = await self.thread.get("", checkpoint_of(state.config))
+        saved = await self.thread.load(state)
         if RESUME_CHANNEL in dict(command_writes(saved)):
             raise GraphRunError(
                 "the thread was answered outside run_graph, and LangGraph would reuse that answer; "
@@ -410,7 +414,7 @@ class Invocation:
 
     async def check_tasks(self, state: StateSnapshot) -> None:
         """Refuse a state that has lost a task. LangGraph would skip it, although it may be an approval."""
-        saved = await self.thread.get("", checkpoint_of(state.config))
+        saved = await self.thread.load(state)
         lost = lost_nodes(saved, {task.id: task.name for task in state.tasks}) - set(self._graph.nodes)
         channels = cast("Any", self._graph).channels
         lost |= {trigger.node for name, trigger in triggers(saved).items() if trigger.is_join and name not in channels}
@@ -420,7 +424,7 @@ class Invocation:
 
     async def _subgraph_heads(self, state: StateSnapshot) -> dict[str, CheckpointTuple]:
         """Return the last checkpoint that the saga wrote in each subgraph of the current superstep, by namespace."""
-        heads = await self.thread.heads(self._saga_id)
+        heads = await self.thread.heads()
         current = checkpoint_of(state.config)
         return {name: head for name, head in heads.items() if head.metadata.get("parents", {}).get("") == current}
 
@@ -430,7 +434,7 @@ class Invocation:
     async def owns_thread(self) -> bool:
         """Whether the thread's latest checkpoint continues the saga's last one."""
         # In this order, the checkpoints that a duplicate run writes meanwhile do no harm.
-        saga_head = await self.thread.latest_of(self._saga_id)
+        saga_head = await self.thread.saga_head()
         origin = await self.thread.origin()
         if saga_head is None or origin is None or recorded(origin, SAGA_KEY) != self._saga_id:
             return False
@@ -452,8 +456,7 @@ class Invocation:
         await tasks.state.questions.recall(self.thread, answers, list(self._fresh_answers), held)
         overrides: RunnableConfig = {"metadata": self._metadata, "callbacks": tasks.handlers}
         options = {**self._options, "durability": "async"}  # each task waits for its checkpoint in `Writes`
-        channels = cast("Any", self._graph).channels
-        untracked = [key for key in self._graph.stream_channels_list if isinstance(channels[key], UntrackedValue)]
+        untracked = self._keys_of(UntrackedValue)
         if untracked:
             options |= {"output_keys": untracked, "stream_mode": "values", "version": "v1"}
         overrides["configurable"] = {**configurable, CHECKPOINTER_KEY: tasks.state.writes.watch(self.thread.saver)}
@@ -473,7 +476,7 @@ class Invocation:
         owner = recorded(latest, SAGA_KEY)
         if latest is None or owner in ("", self._saga_id):
             return {}
-        finals = await Thread(self.thread.saver, self._merged, owner).notes(FINAL_NOTE)
+        finals = await self.thread.of_saga(owner).notes(FINAL_NOTE)
         if finals and finals[0] != latest.checkpoint["id"]:
             return {"checkpoint_id": finals[0]}
         return {}
@@ -498,11 +501,11 @@ class Invocation:
     async def state(self, *, latest: bool = False) -> StateSnapshot:
         """Return the graph's state. Unless `latest`, it is the saga's last one if a later saga has the thread."""
         if not latest and not await self.owns_thread():
-            saga_head = await self.thread.latest_of(self._saga_id)
+            saga_head = await self.thread.saga_head()
             if saga_head:
                 return await self._graph.aget_state(saga_head.config)
         state = await self._graph.aget_state(self.thread.at())
-        saved = await self.thread.get("", checkpoint_of(state.config))
+        saved = await self.thread.load(state)
         hidden = handler_questions(saved, {task.id for task in state.tasks})
         # LangGraph lists a question of a nested `@task` once for each caller.
         by_id = {interrupt.id: interrupt for interrupt in (*state.interrupts, *hidden)}
@@ -513,7 +516,7 @@ class Invocation:
         try:
             return (await self.state()).values
         except Exception:  # `aget_state` runs the reducers and validators, which may raise anything
-            saga_head = await self.thread.latest_of(self._saga_id)
+            saga_head = await self.thread.saga_head()
             if saga_head is None:
                 raise
             stored = saga_head.checkpoint["channel_values"]
@@ -531,7 +534,7 @@ class Invocation:
 
     async def _leftovers(self, owner: str) -> list[str]:
         """Return the nodes whose triggers are set but not ready. A new input discards only the ready ones."""
-        heads = await self.thread.heads(owner)
+        heads = await self.thread.of_saga(owner).heads()
         # A namespace without a task id is that of the root graph or of a subgraph with `checkpointer=True`.
         kept = [await self.thread.get(namespace) for namespace in {"", *heads} if ":" not in namespace]
         return sorted({trigger.node for head in kept for trigger in triggers(head).values() if not trigger.is_ready})

@@ -36,7 +36,6 @@ from amends.langgraph._internals import (
 from amends.langgraph._tasks.records import Record, id_of, node_of
 from amends.langgraph._tasks.run_state import RECORD_NOTE
 from amends.langgraph._thread import GraphRunError
-from amends.langgraph._thread.checkpoints import checkpoint_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -54,11 +53,10 @@ class Edits:
         breakpoint: The id of the latest edit that has scheduled a new node behind a breakpoint, or "".
     """
 
-    def __init__(self, graph: Pregel[Any, Any, Any, Any], thread: Thread, saga_id: str, before: Any) -> None:
+    def __init__(self, graph: Pregel[Any, Any, Any, Any], thread: Thread, before: Any) -> None:
         """`before` is the call's `interrupt_before`."""
         self._graph = graph
         self._thread = thread
-        self._saga_id = saga_id
         self._before = before
         self.breakpoint = ""
 
@@ -66,7 +64,7 @@ class Edits:
         """Refuse an `update` that is invalid, or that a waiting task would ignore. LangGraph would store it first."""
         graph = self._graph
         keys = {key for key, _ in update_pairs(command)}
-        checkpoint = cast("CheckpointTuple", await self._thread.get("", checkpoint_of(state.config)))
+        checkpoint = cast("CheckpointTuple", await self._thread.load(state))
         if unknown := keys - set(cast("Any", graph).channels):
             raise GraphRunError(f"the graph's state has no key {_names(unknown)}; put the value in the answer")
         try:
@@ -188,7 +186,7 @@ class Edits:
 
     async def _check_restarts(self, namespace: str, edited: CheckpointTuple, nodes: set[str]) -> None:
         """Refuse an edit that restarts a subgraph with `checkpointer=True`. Its reducers would count twice."""
-        heads = await self._thread.heads(self._saga_id)
+        heads = await self._thread.heads()
         for name, head in heads.items():
             is_inside = head.metadata.get("parents", {}).get(namespace) == edited.checkpoint["id"]
             if is_inside and ":" not in name and nodes.intersection(name.split("|")):

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from langchain_core.runnables import RunnableConfig
     from langgraph.checkpoint.base import CheckpointTuple
+    from langgraph.types import StateSnapshot
 
 SAGA_KEY = "amends_saga_id"
 FINAL_NOTE = "amends_final"
@@ -67,6 +68,10 @@ class Thread:
         """The parent of each superstep's checkpoint that `unknown_nodes` has loaded, by namespace and id."""
         self._end_namespace = f"amends_end:{uuid5(NAMESPACE_OID, saga_id)}"
         self.start_checkpoint = StartCheckpoint(self, f"amends_start:{uuid5(NAMESPACE_OID, saga_id)}")
+
+    def of_saga(self, saga_id: str) -> Thread:
+        """Return the same thread as another saga sees it."""
+        return Thread(self.saver, self.at(), saga_id)
 
     def at(self, checkpoint_id: str | None = None, namespace: str = "") -> RunnableConfig:
         """Return the config of a checkpoint. The default is the root graph's latest."""
@@ -137,9 +142,13 @@ class Thread:
     async def get(self, namespace: str = "", checkpoint_id: str | None = None) -> CheckpointTuple | None:
         return await self.saver.aget_tuple(self.at(checkpoint_id, namespace))
 
-    async def latest_of(self, saga_id: str) -> CheckpointTuple | None:
+    async def load(self, state: StateSnapshot) -> CheckpointTuple | None:
+        """Return the checkpoint of a state of the root graph."""
+        return await self.get("", checkpoint_of(state.config))
+
+    async def saga_head(self) -> CheckpointTuple | None:
         """Return the latest checkpoint that a run of this saga wrote."""
-        latest = [saved async for saved in self.saver.alist(self.at(), filter={SAGA_KEY: saga_id}, limit=1)]
+        latest = [saved async for saved in self.saver.alist(self.at(), filter={SAGA_KEY: self._saga_id}, limit=1)]
         return latest[0] if latest else None
 
     async def check_write(self, parent: RunnableConfig) -> None:
@@ -159,11 +168,14 @@ class Thread:
         if namespace and await self.notes(FINAL_NOTE):  # the next saga would continue the subgraph from this one
             raise GraphRunError(TAKEN_OVER)
 
-    async def heads(self, saga_id: str) -> dict[str, CheckpointTuple]:
-        """Return the latest checkpoint of the graph and of each subgraph, by namespace. "" stands for any saga."""
+    async def heads(self) -> dict[str, CheckpointTuple]:
+        """Return the latest checkpoint of the graph and of each subgraph that the saga wrote, by namespace.
+
+        The saga "" stands for any saga.
+        """
         thread: RunnableConfig = {"configurable": {"thread_id": self.id}}
         heads: dict[str, CheckpointTuple] = {}
-        async for saved in self.saver.alist(thread, filter={SAGA_KEY: saga_id} if saga_id else None):
+        async for saved in self.saver.alist(thread, filter={SAGA_KEY: self._saga_id} if self._saga_id else None):
             namespace = saved.config.get("configurable", {})["checkpoint_ns"]
             heads.setdefault(namespace, saved)
         return heads

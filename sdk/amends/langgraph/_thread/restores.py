@@ -58,7 +58,7 @@ async def restore(
         return
     is_root = not namespace
     if is_root:  # The subgraphs come first, so that a repeat finds them after a crash.
-        namespaces = {name for saga_id in cutoffs for name in await thread.heads(saga_id)}
+        namespaces = {name for saga_id in cutoffs for name in await thread.of_saga(saga_id).heads()}
         for name in namespaces:
             if name and ":" not in name:  # a subgraph with `checkpointer=True`
                 await restore(thread, cutoff_of, (), name)
