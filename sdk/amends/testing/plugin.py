@@ -9,7 +9,6 @@ import os
 import shlex
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 import pytest
@@ -47,15 +46,14 @@ TERMINAL = pytest.StashKey[TextIO]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add `--fault-seed`, `--fault-all` and `--fault-case`."""
-    parser.getgroup("amends").addoption(
+    group = parser.getgroup("amends")
+    group.addoption(
         "--fault-seed", type=int, default=0, help="seed for IDs and jitter in fault matrix cases (default: 0)"
     )
-    parser.getgroup("amends").addoption(
+    group.addoption(
         "--fault-all", action="store_true", help="run all fault matrix cases, ignoring `sample=` and `every=`"
     )
-    parser.getgroup("amends").addoption(
-        "--fault-case", default="", metavar="NAME", help="in a `discovered-cases` test, run only this case"
-    )
+    group.addoption("--fault-case", default="", metavar="NAME", help="in a `discovered-cases` test, run only this case")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -317,11 +315,10 @@ def _case_of(item: pytest.Function) -> MatrixCase | None:
 
 
 def _replay_command(item: pytest.Function) -> str:
-    path = item.path
-    here = Path.cwd()
-    file = path.relative_to(here) if path.is_relative_to(here) else path
+    from amends.testing._matrix.report import relative_path
+
     _, *names = item.nodeid.split("::")
-    test = "::".join((str(file), *names))
+    test = "::".join((relative_path(item.path), *names))
     options = item.config.option
     command = f"python -m pytest {shlex.quote(test)} --fault-seed={options.fault_seed}"
     return f"{command} --fault-all" if options.fault_all else command

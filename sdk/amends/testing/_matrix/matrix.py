@@ -380,10 +380,8 @@ class FaultMatrix(Generic[In, Out]):
         runners: list[CaseRunner] = []
 
         def run_once(case_to_run: FaultCase, dropped_steps: Collection[str] = ()) -> Result:
-            runner = self._runner(case_to_run, seed)
-            runner.script.late_requests.accepted = self._accepted_steps.union(dropped_steps)
-            runners.append(runner)
-            return run_case(runner, self._spec(case_to_run).world, seed=seed)
+            runners.append(self._runner(case_to_run, seed))
+            return run_case(runners[-1], self._accepted_steps.union(dropped_steps))
 
         if isinstance(case, LateCases):
             result = self._discover_and_run(case, seed)
@@ -536,8 +534,7 @@ class FaultMatrix(Generic[In, Out]):
     def _record(self, case: FaultCase) -> Record:
         self.on_progress(f"finding the cases of {case.path}")
         runner = self._runner(case, 0)
-        runner.script.late_requests.accepted = self._accepted_steps
-        run_case(runner, self._spec(case).world, seed=0)
+        run_case(runner, self._accepted_steps)
         return runner.record()
 
     def _runner(self, case: FaultCase, seed: int) -> CaseRunner:
@@ -677,15 +674,16 @@ def failures_of(test: MatrixCase, result: Result) -> list[FailedCase]:
     return failures
 
 
-def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result:
-    """Run a case on a new event loop. The same seed gives the same run."""
+def run_case(runner: CaseRunner, accepted_steps: frozenset[str]) -> Result:
+    """Run a case on a new event loop, and drop the late requests of `accepted_steps`."""
+    runner.script.late_requests.accepted = accepted_steps
     warnings: Sequence[str] = ()
     notices: Sequence[str] = ()
     calls: Sequence[RemoteCall] = ()
 
     async def main() -> None:
         nonlocal warnings, notices, calls
-        async with open_world(make_world, runner.script) as (world, rehearsal):
+        async with open_world(runner.spec.world, runner.script) as (world, rehearsal):
             warnings = rehearsal.warnings  # The lists keep growing, and a run that raises needs them too.
             notices = rehearsal.notices
             calls = remote_calls(rehearsal)
@@ -693,7 +691,7 @@ def run_case(runner: CaseRunner, make_world: WorldMaker, *, seed: int) -> Result
 
     function_advice = ""
     try:
-        run(main, seed=seed)
+        run(main, seed=runner.seed)
     except (StuckError, FunctionFailedError) as error:
         runner.add_finding(stop_text(error))
         function_advice = advice_for_stop(error)

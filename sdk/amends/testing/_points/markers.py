@@ -6,14 +6,11 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from amends._steps.failure_points import AfterEffect, reach, suspend_if_interleaved
 from amends.testing._points.errors import Errors, InjectedTimeoutError, PointErrors
 from amends.testing._points.proxy import Wrapping, wrap
-
-if TYPE_CHECKING:
-    from types import TracebackType
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -113,18 +110,14 @@ class FailurePoint:
         if after is not None:
             _open.set((*_open.get(), (self, after)))
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._leave(kind)
 
     async def __aenter__(self) -> None:
         await suspend_if_interleaved()
         self.__enter__()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if pause := self._leave(kind):
             await pause
 

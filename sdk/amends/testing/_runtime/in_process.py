@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import grpc
@@ -73,28 +74,23 @@ class InProcessServer:
             return await self._unary(method, request, context)
 
     async def _unary(self, method: str, request: bytes, context: InProcessContext) -> bytes:
-        handler = await self._handler(method, context)
+        handler: Any = await self._handler(method, context)  # Any: the stubs describe sync handlers
         if handler.unary_unary is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a unary method")
-        message = request if handler.request_deserializer is None else handler.request_deserializer(request)
-        answer = await cast("Awaitable[Any]", cast("Any", handler.unary_unary)(message, context))
+
+        answer = await handler.unary_unary(_converted(handler.request_deserializer, request), context)
         if context.error_code is not None:
             raise grpc.aio.AbortError
-        return cast("bytes", answer if handler.response_serializer is None else handler.response_serializer(answer))
+        return cast("bytes", _converted(handler.response_serializer, answer))
 
-    async def stream(self, method: str, request: bytes, context: InProcessContext) -> None:
-        """Run a server-streaming handler, which writes to `context`."""
-        handler = await self._handler(method, context)
-        if handler.unary_stream is None:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a server-streaming method")
-        await cast("Awaitable[None]", cast("Any", handler.unary_stream)(request, context))
-
-    async def exchange(self, method: str, context: InProcessContext) -> None:
-        """Run a bidirectional handler, which reads from `context` and writes to it."""
-        handler = await self._handler(method, context)
-        if handler.stream_stream is None:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "not a bidirectional method")
-        await cast("Awaitable[None]", cast("Any", handler.stream_stream)(None, context))
+    async def stream(self, method: str, request: bytes | None, context: InProcessContext) -> None:
+        """Run a handler that writes to `context`. Without a `request`, it also reads its requests there."""
+        handler: Any = await self._handler(method, context)  # Any: the stubs describe sync handlers
+        behaviour = handler.stream_stream if request is None else handler.unary_stream
+        if behaviour is None:
+            kind = "bidirectional" if request is None else "server-streaming"
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, f"not a {kind} method")
+        await behaviour(request, context)
 
     def spawn(self, work: Coroutine[Any, Any, T], method: str) -> asyncio.Task[T]:
         """Run a call in a tracked task."""
@@ -156,13 +152,13 @@ class InProcessChannel(grpc.aio.Channel):
         self, method: str, request_serializer: Any = None, response_deserializer: Any = None, *_: Any, **__: Any
     ) -> Any:
         """See gRPC."""
-        return _Unary(self._server, method, request_serializer, response_deserializer)
+        return partial(UnaryCall, _Method(self._server, method, request_serializer, response_deserializer))
 
     def unary_stream(
         self, method: str, request_serializer: Any = None, response_deserializer: Any = None, *_: Any, **__: Any
     ) -> Any:
         """See gRPC."""
-        return _Streaming(self._server, method, request_serializer, response_deserializer)
+        return partial(StreamCall, _Method(self._server, method, request_serializer, response_deserializer))
 
     def stream_unary(self, *_: Any, **__: Any) -> Any:
         """Not supported."""
@@ -180,55 +176,28 @@ class CoordinatorChannel(InProcessChannel):
         self, method: str, request_serializer: Any = None, response_deserializer: Any = None, *_: Any, **__: Any
     ) -> Any:
         """See gRPC."""
-        return _Bidirectional(self._server, method, request_serializer, response_deserializer)
+        return partial(StreamCall, _Method(self._server, method, request_serializer, response_deserializer))
 
 
 @dataclass(frozen=True, slots=True)
 class _Method:
     server: InProcessServer
-    method: str
+    path: str
     serialize: Callable[[Any], bytes] | None
     deserialize: Callable[[bytes], Any] | None
 
-    def _request(self, request: Any) -> bytes:
-        return cast("bytes", request) if self.serialize is None else self.serialize(request)
-
-
-class _Unary(_Method):
-    def __call__(self, request: Any, *, timeout: float | None = None, metadata: Any = None, **_: Any) -> UnaryCall:
-        context = _context(timeout, metadata)
-        work = self.server.unary(self.method, self._request(request), context)
-        return UnaryCall(self.server.spawn(work, self.method), context, timeout, self.deserialize)
-
-
-class _Streaming(_Method):
-    def __call__(self, request: Any, *, timeout: float | None = None, metadata: Any = None, **_: Any) -> StreamCall:
-        context = _context(timeout, metadata)
-        work = self.server.stream(self.method, self._request(request), context)
-        return StreamCall(self.server.spawn(work, self.method), context, self.deserialize)
-
-
-class _Bidirectional(_Method):
-    def __call__(self) -> BidirectionalCall:
-        context = _context(None, None)
-        task = self.server.spawn(self.server.exchange(self.method, context), self.method)
-        return BidirectionalCall(task, context, self._request, self.deserialize)
-
 
 class UnaryCall:
-    """A unary call. Await it for the response."""
+    """A unary call, which starts at once. Await it for the response."""
 
     def __init__(
-        self,
-        task: asyncio.Task[bytes],
-        context: InProcessContext,
-        timeout_s: float | None,
-        deserialize: Callable[[bytes], Any] | None,
+        self, method: _Method, request: Any, *, timeout: float | None = None, metadata: Any = None, **_: Any
     ) -> None:
-        self._task = task
-        self._context = context
-        self._timeout_s = timeout_s
-        self._deserialize = deserialize
+        self._method = method
+        self._timeout_s = timeout
+        self._context = InProcessContext(metadata, timeout)
+        work = method.server.unary(method.path, _converted(method.serialize, request), self._context)
+        self._task = method.server.spawn(work, method.path)
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._response().__await__()
@@ -250,19 +219,19 @@ class UnaryCall:
         if not self._task.done():
             self._task.cancel()
             raise rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
-        response = _result(self._task, self._context)
-        return response if self._deserialize is None else self._deserialize(response)
+        return _converted(self._method.deserialize, _result(self._task, self._context))
 
 
 class StreamCall:
-    """A server-streaming call."""
+    """A server-streaming call, which starts at once. Without a `request`, it is bidirectional."""
 
     def __init__(
-        self, task: asyncio.Task[None], context: InProcessContext, deserialize: Callable[[bytes], Any] | None
+        self, method: _Method, request: Any = None, *, timeout: float | None = None, metadata: Any = None, **_: Any
     ) -> None:
-        self._task = task
-        self._context = context
-        self._deserialize = deserialize
+        self._method = method
+        self._context = InProcessContext(metadata, timeout)
+        serialized = None if request is None else _converted(method.serialize, request)
+        self._task = method.server.spawn(method.server.stream(method.path, serialized, self._context), method.path)
 
     async def read(self) -> Any:
         """The next message, or `grpc.aio.EOF`."""
@@ -270,8 +239,7 @@ class StreamCall:
         try:
             await asyncio.wait((self._task, reading), return_when=asyncio.FIRST_COMPLETED)
             if reading.done():
-                message = reading.result()
-                return message if self._deserialize is None else self._deserialize(cast("bytes", message))
+                return _converted(self._method.deserialize, reading.result())
         finally:
             reading.cancel()
         _result(self._task, self._context)
@@ -281,23 +249,9 @@ class StreamCall:
         """See gRPC."""
         return self._task.cancel()
 
-
-class BidirectionalCall(StreamCall):
-    """A call that also streams its requests."""
-
-    def __init__(
-        self,
-        task: asyncio.Task[None],
-        context: InProcessContext,
-        serialize: Callable[[Any], bytes],
-        deserialize: Callable[[bytes], Any] | None,
-    ) -> None:
-        super().__init__(task, context, deserialize)
-        self._serialize = serialize
-
     async def write(self, request: Any) -> None:
         """See gRPC."""
-        self._context.requests.put_nowait(self._serialize(request))
+        self._context.requests.put_nowait(_converted(self._method.serialize, request))
 
     async def done_writing(self) -> None:
         """See gRPC."""
@@ -308,9 +262,9 @@ class BidirectionalCall(StreamCall):
         return self._task.done()
 
 
-def _context(timeout_s: float | None, metadata: Any) -> InProcessContext:
-    deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-    return InProcessContext(pairs_of(metadata), deadline_s=deadline_s)
+def _converted(convert: Callable[[Any], Any] | None, message: Any) -> Any:
+    """Apply a serializer or a deserializer. As in gRPC, None passes bytes through."""
+    return message if convert is None else convert(message)
 
 
 def _result(task: asyncio.Task[T], context: InProcessContext) -> T:
@@ -340,8 +294,9 @@ class ProcessDied(BaseException):
 class InProcessContext(LocalContext):
     """The servicer context of an in-process call."""
 
-    def __init__(self, metadata: Pairs, *, deadline_s: float | None) -> None:
-        super().__init__(metadata, deadline_s=deadline_s)
+    def __init__(self, metadata: Any, timeout_s: float | None) -> None:
+        deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        super().__init__(pairs_of(metadata), deadline_s=deadline_s)
         self.messages: asyncio.Queue[bytes | None] = asyncio.Queue(maxsize=1)
         self.requests: asyncio.Queue[object] = asyncio.Queue()
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from amends._protocol.saga_functions import LAUNCH_STEP
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from amends.testing._runtime.fault import CallSite, WriteSite
     from amends_coordinator.rehearsal import Answer
@@ -155,26 +155,21 @@ class Entry:
     what: JournalEvent
 
 
-@dataclass(slots=True)
-class Journal:
-    """The events so far, in order."""
+def format_timeline(entries: Sequence[Entry], detail: Callable[[JournalEvent], str] | None = None) -> str:
+    """Format one line per event, with saga IDs if there are several sagas. `detail` gives the end of a line."""
+    sagas = {entry.what.site.saga_id for entry in entries if isinstance(entry.what, SagaEvent)}
+    return "\n".join(_line(entry, detail, several=len(sagas) > 1) for entry in _significant(entries))
 
-    entries: list[Entry] = field(default_factory=list[Entry])
 
-    def timeline(self, detail: Callable[[JournalEvent], str] | None = None) -> str:
-        """Format one line per event, with saga IDs if there are several sagas. `detail` gives the end of a line."""
-        sagas = {entry.what.site.saga_id for entry in self.entries if isinstance(entry.what, SagaEvent)}
-        return "\n".join(_line(entry, detail, several=len(sagas) > 1) for entry in self._significant())
-
-    def _significant(self) -> Iterator[Entry]:
-        """Skip immediate deliveries and unchanged answers, which repeat the previous line."""
-        before: Entry | None = None
-        for entry in self.entries:
-            if _is_launch_detail(entry.what):
-                continue
-            if before is None or before.time_s != entry.time_s or not _follows(before.what, entry.what):
-                yield entry
-            before = entry
+def _significant(entries: Sequence[Entry]) -> Iterator[Entry]:
+    """Skip immediate deliveries and unchanged answers, which repeat the previous line."""
+    before: Entry | None = None
+    for entry in entries:
+        if _is_launch_detail(entry.what):
+            continue
+        if before is None or before.time_s != entry.time_s or not _follows(before.what, entry.what):
+            yield entry
+        before = entry
 
 
 def _line(entry: Entry, detail: Callable[[JournalEvent], str] | None, *, several: bool) -> str:
@@ -205,9 +200,7 @@ def _follows(before: JournalEvent, what: JournalEvent) -> bool:
 def _format_answer(answer: Answer | None, default: str) -> str:
     if answer is None:
         return default
-    words = [answer.outcome.value, answer.status_code]
-    if answer.reason:
-        words.append(answer.reason)
+    words = [answer.outcome.value, answer.status_code, answer.reason]
     if answer.abort_reason is not None:
         words.append(f"and abort: {answer.abort_reason}")
     if answer.message:

@@ -19,7 +19,7 @@ import math
 import threading
 import time
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -192,11 +192,6 @@ class Pacer:
         self._is_quiet = False
 
     @property
-    def is_holding(self) -> bool:
-        """Whether a wait inside `held` is pending."""
-        return any(not future.done() for future in self._held)
-
-    @property
     def has_timers(self) -> bool:
         """Whether the user's code has a timer set."""
         return bool(self._live_timers())
@@ -262,10 +257,7 @@ class Pacer:
     def begin(self, call: Call) -> None:
         """Record that a handler starts. Sleeps of other tasks that began earlier are not on its behalf."""
         if not self.calls:
-            self._timers = [
-                _Timer(timer.handle, timer.span, timer.call, timer.is_timeout, is_periodic=True)
-                for timer in self._live_timers()
-            ]
+            self._timers = [replace(timer, is_periodic=True) for timer in self._live_timers()]
         self.calls.append(call)
         self._has_served = True
 
@@ -413,7 +405,8 @@ class Pacer:
         """Whether anything but a timer could still wake the loop."""
         waits = (task_frames(task) for task in asyncio.all_tasks(self._loop))
         awaits_future = any(frames and module_of(frames[-1]) not in _PRIMITIVES for frames in waits)
-        return awaits_future or bool(self.activity.listeners) or self.is_holding
+        is_holding = any(not future.done() for future in self._held)
+        return awaits_future or bool(self.activity.listeners) or is_holding
 
     def is_deadlocked(self, call: Call) -> bool:
         """Whether a handler waits for a future that no timer and no pending work will complete."""

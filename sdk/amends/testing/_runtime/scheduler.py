@@ -121,6 +121,7 @@ class Scheduler:
     """Runs the lanes of one run under one schedule. Its methods may be called from any thread, except where noted.
 
     Attributes:
+        schedule: Decides when the next lane takes over.
         transactions: The database transactions that the lanes have open.
         has_second_replica: Whether every second lane calls the participants' second replicas.
         replicas_differ: Whether those have servicer objects of their own.
@@ -129,7 +130,7 @@ class Scheduler:
     """
 
     def __init__(self, schedule: Schedule) -> None:
-        self._schedule = schedule
+        self.schedule = schedule
         self.has_second_replica = True
         self.replicas_differ = False
         self.only_second_replica = False
@@ -177,13 +178,8 @@ class Scheduler:
             Lane(self, number, name, on_second_replica=has_second and (only_second or number % 2 == 1))
             for number, name in enumerate(names)
         ]
-        self._running = self.lanes[self._schedule.first]
+        self._running = self.lanes[self.schedule.first]
         return self.lanes
-
-    @property
-    def first(self) -> int:
-        """The number of the lane that runs first."""
-        return self._schedule.first
 
     def pause_task(self, lane: Lane, place: Place, *, continues: bool = False) -> asyncio.Future[None] | None:
         """Report a point on the event loop. If the lane must pause, return the future to await."""
@@ -267,7 +263,7 @@ class Scheduler:
             self._recent[place] += 1
             if self._recent[place] > most_visits:
                 self._stall(lane)
-            elif self._schedule.switches(lane.number, point):
+            elif self.schedule.switches(lane.number, point):
                 other = self._after(lane)
                 if other is not None:
                     self._note(f"{lane.name} pauses {point}")

@@ -23,14 +23,14 @@ WATCHDOG = "amends-watchdog"
 
 def task_frames(task: asyncio.Task[Any]) -> list[FrameType]:
     """Return a task's await chain, innermost frame last."""
-    frames: list[FrameType] = []
-    waiting: object = task.get_coro()
-    while waiting is not None:
-        frame = getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None)
-        if frame is not None:
-            frames.append(frame)
+    return [frame for _, frame in await_chain(task.get_coro())]
+
+
+def await_chain(waiting: object) -> Iterator[tuple[object, FrameType]]:
+    """Yield a coroutine and each one that it awaits, with their frames."""
+    while frame := getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None):
+        yield waiting, frame
         waiting = getattr(waiting, "cr_await", None) or getattr(waiting, "gi_yieldfrom", None)
-    return frames
 
 
 class _GcPause:

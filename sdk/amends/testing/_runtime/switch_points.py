@@ -25,10 +25,10 @@ from weakref import ref
 from amends._process.threads import running_loop
 from amends._steps.failure_points import reach
 from amends.testing._runtime.scheduler import IN_SDK, current_lane
-from amends.testing._runtime.stacks import without_gc
+from amends.testing._runtime.stacks import await_chain, callers, module_of, without_gc
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator
+    from collections.abc import Callable, Generator, Iterable
     from types import FrameType
 
     from amends.testing._runtime.scheduler import Lane
@@ -131,7 +131,7 @@ class _LaneCoroutine(Coroutine[Any, Any, Any]):
                 sys.setprofile(None)
             self._lane.scheduler.moved()
 
-        chain = list(_awaiting(self._inner))
+        chain = list(await_chain(self._inner))
         frames = [frame for _, frame in chain]
         self._place = _place(frames)
         last_user_line = self._place[-1] if self._place else None
@@ -151,13 +151,13 @@ def _profile(frame: FrameType, event: str, function: Any) -> None:
         if frame.f_code.co_name in DRIVER_CALLS and _package(frame) in DRIVERS:
             _python_call(frame)
         elif frame.f_code is reach.__code__:
-            _pause(current_lane.get(), frame)
+            _pause(frame)
     elif event == "c_call":
         if function.__name__ in C_FUNCTIONS:
             _c_call(frame, function)
     elif event == "c_return":
         if function.__name__ in RELEASES and _owner(function) == "_thread" and _is_own_code(frame):
-            _pause(current_lane.get(), frame)
+            _pause(frame)
     elif not _active:
         sys.setprofile(None)  # this thread has outlived the run
 
@@ -184,12 +184,12 @@ def _c_call(frame: FrameType, function: Any) -> None:
         if owner in SYNC_DRIVERS:
             _statement(frame, name, function.__self__, blocks=True)
     elif function is time.sleep:
-        _pause(current_lane.get(), frame, sleeps=True)
+        _pause(frame, sleeps=True)
     elif name in SOCKET_WRITES:
         if owner == "_socket" and _package(frame) != "asyncio":  # which writes a byte to wake its loop
-            _pause(current_lane.get(), frame)
+            _pause(frame)
     elif function.__module__ in ("io", "_io", "posix", "nt") and (_is_own_code(frame) or _package(frame) == "pathlib"):
-        _pause(current_lane.get(), frame)
+        _pause(frame)
 
 
 def _statement(frame: FrameType, name: str, owner: object, *, blocks: bool, query: object = None) -> None:
@@ -201,7 +201,7 @@ def _statement(frame: FrameType, name: str, owner: object, *, blocks: bool, quer
     if name in ("cursor", "__exit__") and blocks and not _is_connection(owner):
         return
     if name != "cursor":
-        _pause(lane, frame)
+        _pause(frame)
 
     is_plain_select = isinstance(query, str) and PLAIN_SELECT.match(query)
     may_lock = name != "cursor" and not is_plain_select
@@ -219,10 +219,11 @@ def _is_connection(owner: object) -> bool:
     return hasattr(type(owner), "commit")
 
 
-def _pause(lane: Lane | None, frame: FrameType, *, sleeps: bool = False) -> None:
+def _pause(frame: FrameType, *, sleeps: bool = False) -> None:
+    lane = current_lane.get()
     if lane is None or lane.finished or running_loop() is not None:
         return
-    frames = list(_calling(frame))[::-1]
+    frames = callers(frame)[::-1]
     if all(outer.f_code.co_name != "<module>" for outer in frames):  # an import happens only in the first run
         lane.scheduler.pause_thread(lane, _place(frames) or IN_SDK, sleeps=sleeps)
 
@@ -245,7 +246,7 @@ def _is_own_code(frame: FrameType) -> bool:
 
 
 def _package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+    return module_of(frame).partition(".")[0]
 
 
 def _owner(function: Any) -> str:
@@ -254,19 +255,3 @@ def _owner(function: Any) -> str:
     classes = type(instance).__mro__
     root_class = classes[-2] if len(classes) > 1 else object  # the last one before `object`
     return root_class.__module__.partition(".")[0]
-
-
-def _calling(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
-def _awaiting(waiting: object) -> Iterator[tuple[object, FrameType]]:
-    """Yield each coroutine of an await chain, with its frame."""
-    while True:
-        frame = getattr(waiting, "cr_frame", None) or getattr(waiting, "gi_frame", None)
-        if frame is None:
-            return
-        yield waiting, frame
-        waiting = getattr(waiting, "cr_await", None) or getattr(waiting, "gi_yieldfrom", None)

@@ -16,7 +16,7 @@ from amends.testing._matrix.injection import faults
 from amends.testing._matrix.running.case_runner import ENDED, CaseRunner
 from amends.testing._matrix.world import MatrixSpec
 from amends.testing._runtime.fault_hooks import JournalingHooks
-from amends.testing._runtime.journal import Entry, Journal
+from amends.testing._runtime.journal import Entry, format_timeline
 from amends_coordinator.bootstrap import Coordinator, Settings
 from amends_coordinator.ledger.factory import MEMORY_URL, open_ledger
 from tests.support.waiting import pause
@@ -70,7 +70,7 @@ class GrpcEnvironment:
         """Participant crashes are covered on virtual time."""
 
     def timeline(self, *, details: bool) -> str:
-        return Journal(self.journal).timeline()
+        return format_timeline(self.journal)
 
     def note(self, what: JournalEvent | str) -> None:
         event = Noted(what) if isinstance(what, str) else what

@@ -15,7 +15,16 @@ from typing import TYPE_CHECKING
 from amends._definition.declared.steps import StepKind, child_of
 from amends._definition.saga import timeout_of
 from amends._protocol.saga_functions import LAUNCH_STEP
-from amends.testing._matrix.cases import BACK, EITHER, FORWARD, TRANSIENT_FAULTS, Cases, forced_rollback, lost_replies
+from amends.testing._matrix.cases import (
+    BACK,
+    EITHER,
+    FORWARD,
+    TRANSIENT_FAULTS,
+    Cases,
+    child_always_commits,
+    forced_rollback,
+    lost_replies,
+)
 from amends.testing._matrix.checks.invariants import SUCCEEDED
 from amends.testing._matrix.injection import catalogue
 from amends.testing._matrix.injection.faults import ACTION
@@ -51,9 +60,7 @@ class FunctionCases(Cases):
         yield from super().following(new)
 
     def may_branch_at(self, step: AnyStep, unseen: Sequence[AnyStep]) -> bool:
-        if self._actions_by_step.get(step.name) != SUCCEEDED or step.is_sleep:
-            return False
-        if (child := child_of(step)) and Cases(child.saga).any_rollback() is None:
+        if self._actions_by_step.get(step.name) != SUCCEEDED or step.is_sleep or child_always_commits(step):
             return False
         return not step.has_action or self._may_fail(step)
 

@@ -41,7 +41,7 @@ from amends.testing._matrix.checks.outcomes import (
 from amends.testing._matrix.injection.faults import ACTION, Delivery, SignalFault
 from amends.testing._matrix.injection.keyed_requests import KeyedRequests
 from amends.testing._matrix.injection.traces import Trace
-from amends.testing._matrix.report import Result, findings_of, letter_text, state_text
+from amends.testing._matrix.report import Result, direction_text, findings_of, letter_text, state_text
 from amends.testing._matrix.running.script import Script
 from amends.testing._matrix.webhooks import Provider, Wait, Webhook
 from amends.testing._matrix.world import SharedWorld, Trait
@@ -114,6 +114,8 @@ class CaseRunner:
     """Runs one case once, and implements `faults.Controls` for its injectors.
 
     Attributes:
+        spec: The saga, its world and the other arguments of the matrix.
+        seed: Seed for IDs and jitter.
         script: The `Fault` to install in the rehearsal.
         saga_id: The saga's id. A program may choose its own.
         started: Set once the coordinator has acknowledged the saga's start.
@@ -122,9 +124,9 @@ class CaseRunner:
     _rehearsal: Rehearsal
 
     def __init__(self, matrix: MatrixSpec, case: FaultCase, *, seed: int) -> None:
-        self._matrix = matrix
+        self.spec = matrix
         self._case = case
-        self._seed = seed
+        self.seed = seed
         self._requests = KeyedRequests(matrix.key_conflicts, self.warn)
         self.script = Script(case.troubles(), self, matrix.saga, self._serve_waits, self._requests)
         self.started = asyncio.Event()
@@ -155,7 +157,7 @@ class CaseRunner:
         for relative in reversed(self.script.relatives.values()):
             if relative.path == path and relative.saga is not None:
                 return relative.begin_s + timeout_of(relative.saga).total_seconds()
-        return self._begin_s + timeout_of(self._matrix.saga).total_seconds()
+        return self._begin_s + timeout_of(self.spec.saga).total_seconds()
 
     async def kill(self) -> NoReturn:
         """See `faults.Controls`."""
@@ -237,7 +239,7 @@ class CaseRunner:
         """Return the result of the case."""
         return Result(
             case=self._case,
-            seed=self._seed,
+            seed=self.seed,
             end=self._end,
             findings=tuple(self._findings),
             timeline=self.timeline(details=bool(self._findings)),
@@ -261,7 +263,7 @@ class CaseRunner:
 
     async def _start(self) -> SagaHandle[Any]:
         return await self._rehearsal.client.start(
-            self._matrix.saga, self._matrix.input, saga_id=self.saga_id, metadata=self._matrix.metadata
+            self.spec.saga, self.spec.input, saga_id=self.saga_id, metadata=self.spec.metadata
         )
 
     def _unchecked_steps(self) -> frozenset[str]:
@@ -318,7 +320,7 @@ class CaseRunner:
     def _leave_to_operator(self, saga: saga_pb2.Saga, letter: saga_pb2.DeadLetter) -> None:
         """End a case at a call that is rightly parked. Only a person can find out whether it has run."""
         self._end = f"{state_text(saga)}, {letter_text(letter)}"
-        if Trait.PARKED in self._matrix.forbid:
+        if Trait.PARKED in self.spec.forbid:
             self.add_finding("the saga needed an operator, which this matrix forbids")
 
     async def _letters_of_relatives(self, *, has_ended: bool) -> list[saga_pb2.DeadLetter]:
@@ -336,7 +338,7 @@ class CaseRunner:
         last = next((call for call in reversed(self.script.calls) if call.replies), None)
         if last is None or last.replies[-1] != "NOT_SENT":
             return False
-        step = (self._matrix.saga.name, last.step)
+        step = (self.spec.saga.name, last.step)
         waits_s = REAL_WAITS_S[self._operator_rounds - OPERATOR_ROUNDS :]
         if not waits_s:
             _waited_in_vain.add(step)
@@ -355,7 +357,7 @@ class CaseRunner:
         try:
             if letter.reason in INFORMATIONAL_REASONS:
                 await self._resolve(letter, saga_pb2.RESOLUTION_HAPPENED, "read")
-            elif _direction(letter) == ACTION and self._was_only_rejected(letter):
+            elif direction_text(letter) == ACTION and self._was_only_rejected(letter):
                 self._resolved.add((letter.saga_id, letter.step))
                 await self._resolve(
                     letter, saga_pb2.RESOLUTION_DID_NOT_HAPPEN, "the participant rejected every request"
@@ -364,7 +366,7 @@ class CaseRunner:
                 # `_retry_may_double` has ruled out that a call with `Guarantee.NONE` took effect.
                 is_forced = not any(call.is_repeatable for call in self._attempts(letter))
                 # A compensation after a refused attempt is allowed, so that the world's check shows what it removes.
-                is_forced |= _direction(letter) != ACTION and letter.reason == letter.REASON_OUTCOME_UNKNOWN
+                is_forced |= direction_text(letter) != ACTION and letter.reason == letter.REASON_OUTCOME_UNKNOWN
                 await self._rehearsal.retry(letter.dead_letter_id, reason="the fault is lifted", forced=is_forced)
         except grpc.aio.AioRpcError as refusal:
             # Both refusals are normal: a later round repeats the retry, or the dead letter has already closed.
@@ -380,7 +382,7 @@ class CaseRunner:
     def _attempts(self, letter: saga_pb2.DeadLetter) -> list[ObservedCall]:
         """Return the attempts of a dead letter's call."""
         calls = self.script.calls_of(letter.saga_id)
-        return [call for call in calls if (call.step, call.direction) == (letter.step, _direction(letter))]
+        return [call for call in calls if (call.step, call.direction) == (letter.step, direction_text(letter))]
 
     def _was_only_rejected(self, letter: saga_pb2.DeadLetter) -> bool:
         """Whether the handler rejects an action whose outcome is unknown. Unless it seals that, no retry settles it."""
@@ -462,16 +464,16 @@ class CaseRunner:
 
         if self.script.triggered:
             self._check_demands(saga, history)
-        if self._case.name == f"{self._matrix.saga.name}/{NO_FAULT}":
+        if self._case.name == f"{self.spec.saga.name}/{NO_FAULT}":
             for host in self._requests.unused_hosts():
-                self.warn(UNUSED_KEY_CONFLICTS(f"{self._matrix.saga.name}.{host}", host=host))
+                self.warn(UNUSED_KEY_CONFLICTS(f"{self.spec.saga.name}.{host}", host=host))
         for violation in violations(history):
             self.add_finding(violation)
 
     async def _check_relatives(self, root: saga_pb2.Saga) -> None:
         """Check the invariants of each descendant, and that every dead letter has called the nearest handler once."""
         relatives = self.script.relatives.values()
-        sagas = [(self._matrix.saga, root)]
+        sagas = [(self.spec.saga, root)]
         for relative in list(relatives):
             saga = await self._rehearsal.client.get(relative.saga_id)
             if saga.state not in ENDED and root.state in ENDED:
@@ -511,10 +513,10 @@ class CaseRunner:
             cause = "the scenario" if self._case.scenario and not has_faults else "this fault"
             allowed = " or ".join(sorted(self._case.ends))
             self.add_finding(f"{cause} must lead to {allowed}, and the saga is {history.state}")
-        if saga.unproven and Trait.UNPROVEN in self._matrix.forbid:
+        if saga.unproven and Trait.UNPROVEN in self.spec.forbid:
             self.add_finding("the end is unproven, which this matrix forbids")
         if self._operator_rounds and COMPENSATION_FAILED not in self._case.ends:
-            if Trait.PARKED in self._matrix.forbid:
+            if Trait.PARKED in self.spec.forbid:
                 self.add_finding("the saga needed an operator, which this matrix forbids")
             elif not has_faults:
                 self.warn(OPERATOR_WITHOUT_FAULT(self._case.name))
@@ -543,7 +545,7 @@ class CaseRunner:
         saga = child.saga if child else self.script.saga
         owner = saga.name if child and saga else ""
         served: dict[str, _Turns] = {}
-        for key, message in self._matrix.signals.items():
+        for key, message in self.spec.signals.items():
             saga_name, _, name = key.rpartition(".")
             if saga_name == owner:
                 turns = _Turns(name, earlier=dict(served))
@@ -705,7 +707,3 @@ def _action_states(saga: saga_pb2.Saga) -> dict[str, str]:
         for intent in saga.intents
         if intent.direction == saga_pb2.DIRECTION_ACTION
     }
-
-
-def _direction(letter: saga_pb2.DeadLetter) -> str:
-    return saga_pb2.Direction.Name(letter.direction).removeprefix("DIRECTION_").lower()

@@ -203,7 +203,7 @@ class ConcurrentSagas:
             for number in range(len(self._members))
         ]
         # The order wraps around: the sagas before the schedule's first lane start last.
-        start_order = sorted(self._with_locks, key=lambda number: number < scheduler.first)
+        start_order = sorted(self._with_locks, key=lambda number: number < scheduler.schedule.first)
         together = _Together(runners, scheduler, start_order)
         findings: list[str] = []
         warnings: list[str] = []
@@ -243,7 +243,7 @@ class ConcurrentSagas:
     def _runner(self, number: int, case: FaultCase, seed: int) -> CaseRunner:
         member = self._members[number]
         spec = replace(self._spec, saga_id=_saga_id(number))
-        if not isinstance(member, tuple):
+        if callable(member):
             return ProgramRunner(replace(spec, signals={}), member, case, seed=seed)
         saga, saga_input = member
         signals = {name: spec.signals[name] for name in known_signals(saga, spec.signals) if name in spec.signals}
@@ -262,7 +262,7 @@ def _replicas_share_data(run_once: Callable[[], Result], plan: _Plan) -> bool:
 
 def _saga_of(member: Member) -> AnySaga | None:
     """Return a member's declared saga, or None for a program."""
-    return member[0] if isinstance(member, tuple) else None
+    return None if callable(member) else member[0]
 
 
 def _has_locks(member: Member) -> bool:
