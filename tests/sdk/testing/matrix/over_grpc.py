@@ -13,6 +13,7 @@ import grpc
 from amends import ParticipantServer, SagaClient
 from amends.testing import Noted, Rehearsal
 from amends.testing._matrix.injection import faults
+from amends.testing._matrix.running import case_runner
 from amends.testing._matrix.running.case_runner import ENDED, CaseRunner
 from amends.testing._matrix.world import MatrixSpec
 from amends.testing._runtime.fault_hooks import JournalingHooks
@@ -35,11 +36,6 @@ if TYPE_CHECKING:
 REST_S = 0.2
 TOO_LATE_S = 3.0
 BOUND_S = 20.0
-
-
-class RealTimeRunner(CaseRunner):
-    async def _rest(self) -> None:
-        await asyncio.sleep(REST_S)
 
 
 @dataclass(slots=True)
@@ -83,10 +79,9 @@ class GrpcEnvironment:
 
 
 async def run_over_grpc(matrix: AnyMatrix, name: str) -> Result:
-    runner = RealTimeRunner(
-        MatrixSpec(matrix.saga, matrix.input, matrix.world, matrix.forbid), matrix.case(name), seed=0
-    )
+    runner = CaseRunner(MatrixSpec(matrix.saga, matrix.input, matrix.world, matrix.forbid), matrix.case(name), seed=0)
     async with matrix.world() as world, AsyncExitStack() as running:
+        running.enter_context(patch.multiple(case_runner, REST_S=REST_S, SHORTEST_REST_S=REST_S))
         running.enter_context(patch.object(faults, "TOO_LATE_S", TOO_LATE_S))
         environment = await running.enter_async_context(_coordinator(runner.script))
         for participant, servicers in world.participants().items():

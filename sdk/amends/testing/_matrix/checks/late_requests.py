@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from amends.errors import DefinitionError
 from amends.testing._matrix.injection.faults import ACTION, COMPENSATION, LOOKUP
-from amends_coordinator.rehearsal import Answer, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
     from amends.testing._matrix.checks.invariants import ObservedCall
     from amends.testing._matrix.injection.faults import Send
     from amends.testing._runtime.fault import CallSite
+    from amends_coordinator.rehearsal import Answer
 
 
 def step_names(given: Collection[str]) -> frozenset[str]:
@@ -67,8 +67,10 @@ class LateRequests:
             names = [_without_item(call.step) for call in calls]
             accepted = self.accepted.intersection(names)
             if accepted and (is_overtaken or follows_undo):
+                from amends_coordinator import rehearsal
+
                 self.dropped |= accepted
-                return Answer(outcome=Outcome.NOT_SENT)
+                return rehearsal.Answer(outcome=rehearsal.Outcome.NOT_SENT)
             if is_overtaken:
                 self.delivered.add(names[0])
             return await send()

@@ -47,6 +47,7 @@ from amends.testing._matrix.webhooks import Provider, Wait, Webhook
 from amends.testing._matrix.world import SharedWorld, Trait
 from amends.testing._runtime.journal import CoordinatorFailed
 from amends.testing._runtime.rehearsal import OperatorRequiredError
+from amends.testing._runtime.virtual_time import VirtualLoop
 from amends.v1 import saga_pb2, saga_service_pb2
 from amends.v1.operator_service_pb2 import ResolveDeadLetterRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
@@ -62,9 +63,6 @@ if TYPE_CHECKING:
     from amends.testing._matrix.injection.faults import Send
     from amends.testing._matrix.world import End, MatrixSpec, World
     from amends.testing._runtime.rehearsal import Rehearsal
-    from amends.testing._runtime.virtual_time import VirtualLoop
-
-
 INFORMATIONAL_REASONS = frozenset({saga_pb2.DeadLetter.REASON_ABORT_TOO_LATE, saga_pb2.DeadLetter.REASON_TIMED_OUT})
 """Dead letter reasons with no call to retry."""
 
@@ -443,8 +441,8 @@ class CaseRunner:
     async def _rest(self) -> None:
         """Wait for late work. Stop early if only the coordinator is left, whose idle sweeps would dominate a case."""
         await asyncio.sleep(SHORTEST_REST_S)
-        loop = cast("VirtualLoop", asyncio.get_running_loop())
-        if loop.pacer.has_timers or not all(task.done() for task in self._tasks):
+        loop = asyncio.get_running_loop()
+        if not isinstance(loop, VirtualLoop) or loop.pacer.has_timers or not all(task.done() for task in self._tasks):
             await asyncio.sleep(REST_S - SHORTEST_REST_S)
 
     def _check_result(self, saga: saga_pb2.Saga, end: End) -> None:
