@@ -98,12 +98,8 @@ def message_class(payload_type: Any, what: str = "the payload type") -> type[Mes
 
 def to_message(payload_type: type, value: object, what: str = "the payload") -> Message:
     """Convert a value of `payload_type`, or raise `WrongMessageError`."""
-    wanted = message_class(payload_type)
-    if type(value) is wanted:
-        return value
-
     # Compare names, not classes: the same type from another descriptor pool is valid.
-    expected = wanted.DESCRIPTOR.full_name
+    expected = message_class(payload_type).DESCRIPTOR.full_name
     if isinstance(value, Message) and value.DESCRIPTOR.full_name == expected:
         return value
     codec = payload_codec(payload_type)

@@ -19,7 +19,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum
-from functools import cached_property, partial
+from functools import cached_property
 from types import NoneType
 from typing import TYPE_CHECKING, Any, cast
 
@@ -259,21 +259,19 @@ class FieldCodec:
     def decode(self, stored: Any, reading: Reading, holder: Holder, marks: FieldMarks | None) -> object:
         """Return the Python value of a message's field."""
         item = self.item
-        decode = partial(item.decode, reading=reading, holder=holder) if isinstance(item, Codec) else item.decode
-        if marks or self.key:
-            return self._convert(self._decode_marked, stored, decode, marks or {})
-        return self._convert(self.container, map(decode, stored)) if self.container else self._convert(decode, stored)
 
-    def _decode_marked(self, stored: Any, decode: Callable[[Any], object], marks: FieldMarks) -> object:
-        """Decode a field that may have zones or an order."""
-        with_marks = self.item.with_marks
-
-        def decode_item(value: Any, own: ValueMarks | None) -> object:
-            return decode(value) if own is None or with_marks is None else with_marks(decode(value), own)
+        def decode_item(value: Any, own: ValueMarks | None = None) -> object:
+            if isinstance(item, Codec):
+                return self._convert(item.decode, value, reading, holder)
+            if own is None or item.with_marks is None:
+                return item.decode(value)
+            return item.with_marks(item.decode(value), own)
 
         if self.key:
-            entries = map_entries(stored, marks)
+            entries = map_entries(stored, marks or {})
             return {self.key.decode(key): decode_item(stored[key], own) for key, own in entries.items()}
+        if not marks:
+            return self.container(map(decode_item, stored)) if self.container else decode_item(stored)
         if self.container:
             return self.container(decode_item(value, marks.get(index)) for index, value in enumerate(stored))
         return decode_item(stored, marks.get(None))
@@ -302,7 +300,6 @@ class Codec:
     rule = PayloadValue()
     secret = False
     marks = None
-    with_marks = None
     message: type[Message]
     removed_fields: tuple[str, ...] = ()
 
@@ -497,14 +494,7 @@ class Codec:
 
         values = self.kind.values(instance)
         message, marks = self.encode_fields(values)
-        if not self._is_plain:
-            self._mark_construction(instance, values, message, marks)
-        if self.kind.form != UNION or marks.values:
-            add_marks(message, marks)
-        return message
 
-    def _mark_construction(self, instance: object, values: Values, message: Message, marks: PayloadMarks) -> None:
-        """Record which fields took their default, which validators have run, and the attributes that those set."""
         if defaults := {*self.kind.default_fields(instance), *self._likely_defaults(values)}:
             marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
         marks.MergeFrom(self._validated_marks)
@@ -515,6 +505,10 @@ class Codec:
             marks.values.extend(attribute_marks(attributes) if marks.attributes else ())
         if marks.sets_attributes:
             self._require_repeatable(message, marks, next(iter(attributes)))
+
+        if self.kind.form != UNION or marks.values:
+            add_marks(message, marks)
+        return message
 
     def encode(self, instance: object) -> Message:
         """Encode a whole payload, or raise `WrongMessageError`."""

@@ -76,9 +76,6 @@ class ValueType:
 
     def checked(self, value: object) -> Any:
         """Encode a value, or raise `TypeError` or `ValueError`."""
-        if type(value) is self.accepted[0]:
-            return self.encode(value)
-
         is_accepted = isinstance(value, self.accepted) or is_instance(value, self.accepted[0])
         # A datetime is a date, but storing it as one would drop its time.
         if is_accepted and not (self.tag == "date" and isinstance(value, datetime)):

@@ -14,7 +14,7 @@ import zlib
 from collections import defaultdict
 from functools import lru_cache
 from itertools import chain, groupby, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -127,18 +127,16 @@ def has_sdk_fields(data: bytes) -> bool:
 
 def python_messages(message: Any, path: tuple[int, ...] = ()) -> Iterator[tuple[tuple[int, ...], Any]]:
     """Yield each derived message with the field numbers that lead to it, outermost first."""
-    is_derived, fields, _ = _layout(message.DESCRIPTOR)
-    if is_derived:
+    if class_rules(message.DESCRIPTOR) is not None:
         yield path, message
 
-    for field, is_leaf in fields:
+    for field, kind in _python_fields(message.DESCRIPTOR):
         inner_path = (*path, field.number)
-        values = values_of(message, field)
-        if is_leaf:
-            yield from zip(repeat(inner_path), values)
-        else:
-            for inner in values:
+        if _python_fields(kind):
+            for inner in values_of(message, field):
                 yield from python_messages(inner, inner_path)
+        else:  # The items of a long list usually hold no further class, and need no generator each.
+            yield from zip(repeat(inner_path), values_of(message, field))
 
 
 def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
@@ -151,14 +149,14 @@ def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
     return [value[key] for key in sorted(value)]
 
 
-def detach(message: Message, *, removes: bool = True) -> MarksTable:
+def detach(message: Any, *, removes: bool = True) -> MarksTable:
     """Return all marks of a message, and by default remove them."""
     by_path: dict[tuple[int, ...], list[PayloadMarks | None]] = defaultdict(list)
-    has_only_marks = _layout(message.DESCRIPTOR).is_derived
+    has_only_marks = class_rules(message.DESCRIPTOR) is not None
     for path, inner in python_messages(message):
         marks = marks_of(inner)
         by_path[path].append(marks)
-        if len(UnknownFieldSet(inner)) > bool(marks) or _layout(inner.DESCRIPTOR).holds_other_messages:
+        if len(UnknownFieldSet(inner)) > bool(marks) or _holds_other_messages(inner.DESCRIPTOR):
             has_only_marks = False
 
     if removes and has_only_marks:
@@ -239,26 +237,13 @@ def split_accepted_request(response: bytes, kind: Descriptor) -> tuple[bytes, by
     return carrier.SerializeToString(), request
 
 
-class _Layout(NamedTuple):
-    """Where a type of message holds derived messages.
-
-    Attributes:
-        fields: Each field that holds them, and whether they hold no further ones.
-        holds_other_messages: A field holds a message that is not derived, such as a `Timestamp`.
-    """
-
-    is_derived: bool
-    fields: tuple[tuple[FieldDescriptor, bool], ...]
-    holds_other_messages: bool
+@lru_cache(maxsize=2048)
+def _holds_other_messages(message: Descriptor) -> bool:
+    """Whether a field holds a message that is not derived, such as a `Timestamp`."""
+    return sum(bool(value_field(field).message_type) for field in message.fields) > len(_python_fields(message))
 
 
 @lru_cache(maxsize=2048)
-def _layout(message: Descriptor) -> _Layout:
-    fields = [(field, not _python_fields(kind)) for field, kind in _python_fields(message)]
-    message_count = sum(value_field(field).message_type is not None for field in message.fields)
-    return _Layout(class_rules(message) is not None, tuple(fields), message_count > len(fields))
-
-
 def _python_fields(message: Descriptor) -> list[tuple[FieldDescriptor, Descriptor]]:
     """A compensation's request holds derived messages, but no other protobuf message is searched deeper than that."""
     kinds = ((field, value_field(field).message_type) for field in message.fields)
