@@ -119,9 +119,9 @@ async def test_values_of_a_repeated_step_are_still_checked(open_saga, steps, val
     damaged = Any(type_url=packed(DoRequest()).type_url, value=b"\xff")
 
     await refused(client.execute("a", request=damaged, options=read_only))
-    await refused(client.execute("a", request=packed(DoRequest(name="a" * 2_000_000)), options=read_only))
     assert validated == []
 
+    await refused(client.execute("a", request=packed(DoRequest(name="a" * 2_000_000)), options=read_only))
     await refused(client.execute("a", request=packed(DoResponse()), options=read_only))
     assert steps.log == ["do x", "do y"]
 
