@@ -19,7 +19,7 @@ from tests.verification.model.simulation.simulation import OPERATOR, Simulation,
 from tests.verification.model.simulation.workload import Workload
 from tests.verification.model.simulation.world import World
 
-pytestmark = pytest.mark.model
+pytestmark = [pytest.mark.model, pytest.mark.virtual_time]
 
 DELAY_S = LAUNCH_ANSWER_DELAY_US / 1e6
 

@@ -1,21 +1,14 @@
 """The guards of the steps that a run or a client adds, and of a client's effects. See `core.added_steps`."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.added_steps import WITHDRAWN
+from amends_coordinator.core.model.added_steps import WITHDRAWN, AddStep, DriverSession, Report
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from amends_coordinator.core.model.added_steps import AddStep, DriverSession, Report
-    from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent, Saga
 
 _OUTCOMES = frozenset({IntentState.SUCCEEDED, IntentState.REJECTED, IntentState.RESOLVED})
 _method_of = attrgetter("method")

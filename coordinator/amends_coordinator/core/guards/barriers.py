@@ -1,18 +1,12 @@
 """The guards that say what a barrier's rows prove. `core.barrier` explains those rows."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.barrier import HANGING_ACTION, KEY_REUSED
+from amends_coordinator.core.model.events import EventContext
+from amends_coordinator.core.model.plan import Plan, StepPlan
+from amends_coordinator.core.model.saga import Intent
 from amends_coordinator.core.model.states import Direction, Guarantee, IntentState, Outcome, StepKind
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.plan import Plan, StepPlan
-    from amends_coordinator.core.model.saga import Intent
 
 
 def response_is_final(step: StepPlan, answer: AttemptResult) -> bool:

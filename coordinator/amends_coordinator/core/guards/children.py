@@ -1,16 +1,10 @@
 """The guards of child sagas. See `core.children`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.links import ChildFacts, Parent
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import RUNNING, DeadLetterReason, Direction, Outcome, SagaState, StepKind
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.links import ChildFacts, Parent
-    from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 
 
 def must_abort_child(saga: Saga, call: Intent) -> bool:

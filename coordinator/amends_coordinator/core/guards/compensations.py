@@ -1,19 +1,11 @@
 """The guards that say whether a compensation is needed and safe, and what its answer proves."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.answer import CONFLICT
-from amends_coordinator.core.model.plan import REJECTED_CODES
+from amends_coordinator.core.model.answer import CONFLICT, AttemptResult
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import REJECTED_CODES, StepPlan
+from amends_coordinator.core.model.saga import Intent
 from amends_coordinator.core.model.states import Direction, Guarantee, IntentState, Outcome, Resolution, StepKind
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent
 
 _CONFIRMING_ANSWERS = 3
 

@@ -1,18 +1,11 @@
 """The guards of a saga function's runs, waits, pivots and tried steps. See `core.functions`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.added_steps import LAUNCH
+from amends_coordinator.core.model.added_steps import LAUNCH, DriverSession, FunctionState, GrowingPlan, Suspension
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import StepPlan
+from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Resolution, StepKind
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.added_steps import DriverSession, FunctionState, GrowingPlan, Suspension
-    from amends_coordinator.core.model.ids import StepName
-    from amends_coordinator.core.model.plan import StepPlan
-    from amends_coordinator.core.model.saga import Intent, Saga
 
 _LIVE_LAUNCH = frozenset({IntentState.PENDING, IntentState.WAITING})
 

@@ -1,20 +1,14 @@
 """The guards of steps with a heartbeat. `core.long_steps` explains their terms."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import CallPlan, StepPlan
 from amends_coordinator.core.model.reports import SILENT, STOPPED, Ending
+from amends_coordinator.core.model.saga import Attempt, Intent
 from amends_coordinator.core.model.states import Guarantee, OnUnknown, Outcome
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.core.model.plan import CallPlan, StepPlan
-    from amends_coordinator.core.model.saga import Attempt, Intent
 
 
 def may_still_run(step: StepPlan, action: Intent) -> bool:

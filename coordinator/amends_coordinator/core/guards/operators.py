@@ -1,14 +1,8 @@
 """The guards of dead letters and of an operator's commands."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from amends_coordinator.core.model.saga import DeadLetter, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, Resolution
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.saga import DeadLetter, Saga
-    from amends_coordinator.core.model.step_sets import StepSet
+from amends_coordinator.core.model.step_sets import StepSet
 
 
 def termination_replaces(letter: DeadLetter) -> bool:

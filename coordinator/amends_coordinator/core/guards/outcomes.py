@@ -1,17 +1,11 @@
 """The guards that say what an answer or a lookup proves about a call. `core.settle` explains their terms."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.events import AttemptEnded, Reported
+from amends_coordinator.core.model.plan import Plan, StepPlan
+from amends_coordinator.core.model.saga import Intent
 from amends_coordinator.core.model.states import IntentState, Outcome, Resolution, SagaState, StepKind
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.events import AttemptEnded, Reported
-    from amends_coordinator.core.model.plan import Plan, StepPlan
-    from amends_coordinator.core.model.saga import Intent
 
 REFUSALS = frozenset({Outcome.REJECTED, Outcome.REJECTED_SEALED, Outcome.WIRING_FAULT})
 

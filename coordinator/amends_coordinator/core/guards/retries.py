@@ -1,18 +1,12 @@
 """The guards that say whether and when a call may be sent again."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from amends_coordinator.core import guards
+from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.events import EventContext
+from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.plan import CallPlan, RetryPlan, StepPlan
+from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import RUNNING, Direction, Guarantee, Outcome, SagaState, StepKind
-
-if TYPE_CHECKING:
-    from amends_coordinator.core.model.answer import AttemptResult
-    from amends_coordinator.core.model.events import EventContext
-    from amends_coordinator.core.model.ids import Instant
-    from amends_coordinator.core.model.plan import CallPlan, RetryPlan, StepPlan
-    from amends_coordinator.core.model.saga import Intent, Saga
 
 
 def may_repeat_action(state: SagaState, step: StepPlan, intent: Intent, now: Instant) -> bool:

@@ -1,19 +1,12 @@
 """The guards that say when a rollback may begin, and what its compensations wait for."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.added_steps import LAUNCH
-from amends_coordinator.core.model.plan import PollPlan
+from amends_coordinator.core.model.plan import Plan, PollPlan, StepPlan
+from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import RUNNING, Direction, FailurePolicy, SagaState, StepKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from amends_coordinator.core.model.plan import Plan, StepPlan
-    from amends_coordinator.core.model.saga import Intent, Saga
 
 ROLLING_BACK = frozenset({SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED})
 

@@ -1,17 +1,11 @@
 """The guards that keep a step from starting: a sleep, the limit of a fan-out, and the saga's locks."""
 
-from __future__ import annotations
+from collections.abc import Iterable
 
-from typing import TYPE_CHECKING
-
+from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.plan import ForEachPlan
+from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.model.states import RUNNING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from amends_coordinator.core.model.ids import Instant, SagaId
-    from amends_coordinator.core.model.plan import ForEachPlan
-    from amends_coordinator.core.model.saga import Saga
 
 
 def sleep_has_ended(end_time: Instant, now: Instant) -> bool:

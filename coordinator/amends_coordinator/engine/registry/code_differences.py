@@ -1,24 +1,20 @@
 """Compares one version of a participant's code with its other versions, for the calls of one method."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from amends._protocol.payloads.rules import field_rule
 from amends_coordinator.core.model.states import ACTION, Direction
+from amends_coordinator.definitions.versions.code import Code
 from amends_coordinator.definitions.versions.differences import (
     MISSING_METHOD,
     Difference,
+    Path,
     request_differences,
     response_difference,
 )
-
-if TYPE_CHECKING:
-    from amends_coordinator.definitions.versions.code import Code
-    from amends_coordinator.definitions.versions.differences import Path
 
 
 class Comparison(NamedTuple):

@@ -8,10 +8,9 @@ instance would misread waits for another, as it does for a Python class that has
 is declared differently. If only some values of the response do not fit, the call is sent and its response is checked.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
@@ -22,17 +21,13 @@ from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.states import ACTION, Direction, Outcome
 from amends_coordinator.core.text import clean_text
+from amends_coordinator.definitions.compiled import CompiledDefinition
 from amends_coordinator.definitions.errors import DescriptorError
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.protobuf.unreadable_fields import UnreadableFields
+from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.ports.ledger.deployments import TYPES_ONLY
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence, Set
-
-    from amends_coordinator.definitions.compiled import CompiledDefinition
-    from amends_coordinator.definitions.protobuf.schema import Schema
-    from amends_coordinator.engine.registry.registry import Registry
-    from amends_coordinator.ports.participants import CallRequest
+from amends_coordinator.ports.participants import CallRequest
 
 
 class Copies(NamedTuple):
