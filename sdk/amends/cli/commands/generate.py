@@ -239,9 +239,14 @@ def proto_name(proto: Path, includes: Sequence[Path]) -> str:
 def protoc_command() -> list[str]:
     """Return the protoc command with the mypy-protobuf plugins."""
     command = [sys.executable, "-m", "grpc_tools.protoc"]
+    folders = (
+        str(Path(sys.executable).parent),
+        sysconfig.get_path("scripts"),
+        sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user")),
+        *os.get_exec_path(),
+    )
     for plugin in PLUGINS:
-        lookups = (shutil.which(plugin, path=folder) for folder in _script_folders())
-        executable = next((path for path in lookups if path), None)
+        executable = shutil.which(plugin, path=os.pathsep.join(folders))
         if executable is None:
             raise CommandError(f"the protoc plugin {plugin} of the package mypy-protobuf is not on PATH")
         command.append(f"--plugin={plugin}={executable}")
@@ -304,14 +309,6 @@ def install(staging: Path, out: Path) -> list[Path]:
             raise CommandError(f"can't write {target}: {error.strerror or error}") from error
         written.append(target)
     return written
-
-
-def _script_folders() -> Iterator[str | None]:
-    """Yield the folders to search for plugins. None means PATH."""
-    yield str(Path(sys.executable).parent)
-    yield sysconfig.get_path("scripts")
-    yield sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
-    yield None
 
 
 OWN_IMPORT = ANNOTATIONS.as_posix()
