@@ -27,6 +27,7 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -271,7 +272,8 @@ class StepCalls:
             return await call.executor.run(self._run_timed(call, step))
         finally:
             self.limiter.release(permit)
-            around_saga_wait.reset(token)  # The permit leads back to this task, which would be a reference cycle.
+            with suppress(ValueError):  # The collector closes an abandoned handler in another context.
+                around_saga_wait.reset(token)  # The permit leads back to this task, which would be a reference cycle.
 
     async def _run_timed(self, call: Call, step: StepContext | None) -> Verdict:
         """Run the handler in its span, and deal with a timeout that is too short for it."""
