@@ -123,7 +123,7 @@ async def measure(count: int, keys_at_once: int) -> Figures:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=int, default=10_000, help="in each measurement")
-    parser.add_argument("--keys-at-once", type=int, default=outbox.RelayOptions().keys_at_once, help="of the relay")
+    parser.add_argument("--keys-at-once", type=int, default=KafkaPublisher.keys_at_once, help="of the relay")
     parser.add_argument("--failing-keys", action="store_true", help="at 16,000 and 160,000 rows, without Kafka")
     options = parser.parse_args()
 

@@ -19,7 +19,8 @@ def is_async(sessions: object, error: type[Exception] = BarrierUseError) -> bool
     """Return whether a factory makes async sessions. Raises `error` if it is not a session factory."""
     if isinstance(sessions, async_sessionmaker | async_scoped_session):
         return True
-    if type(sessions) is sessionmaker and issubclass(sessions.class_, Session):  # A subclass may make anything.
+    # A subclass of `sessionmaker` may make anything.
+    if type(sessions) is sessionmaker and issubclass(cast("Any", sessions).class_, Session):
         return False
     return isinstance(new_session(sessions, error), AsyncSession)  # covers sessionmaker(class_=AsyncSession)
 

@@ -74,8 +74,7 @@ CLIENT_STOPPED = ("_FATAL", "_PURGE_QUEUE", "_PURGE_INFLIGHT")
 class KafkaPublisher:
     """A Kafka publisher for `Relay`. It connects on first use, and reconnects after a failure.
 
-    Open it with `async with`, or with a plain `with` in a sync server. A relay awaits one event of each key at a time,
-    so a busy outbox drains faster with `RelayOptions(keys_at_once=100)`.
+    Open it with `async with`, or with a plain `with` in a sync server.
 
     An event counts as published when all in-sync replicas have acknowledged it. To survive the loss of a broker, give
     the topic three replicas and `min.insync.replicas=2`.
@@ -99,6 +98,9 @@ class KafkaPublisher:
     Raises:
         OutboxUseError: A server has credentials in it, or a setting could lose or reorder events, as `acks=1` does.
     """
+
+    keys_at_once = 128
+    """The default of `RelayOptions.keys_at_once`. A relay awaits one event per key, and Kafka needs large batches."""
 
     def __init__(self, servers: str | Sequence[str], *, config: Mapping[str, Any] | None = None) -> None:
         addresses = servers if isinstance(servers, str) else ",".join(servers)

@@ -71,13 +71,14 @@ def event_of(number):
 
 def relay_for(outbox, keys_at_once):
     poll_interval = timedelta(milliseconds=10)
-    options = RelayOptions(keys_at_once=keys_at_once, poll_interval=poll_interval, publish_timeout=HOUR, lease=2 * HOUR)
+    options = RelayOptions(poll_interval=poll_interval, publish_timeout=HOUR, lease=2 * HOUR)
     return lease.RelayLease(
         holder="own",
         lease_end=asyncio.get_running_loop().time() + options.lease.total_seconds(),
         database=outbox,
         publisher=outbox,
         options=options,
+        keys_at_once=keys_at_once,
         signal=asyncio.Event(),
         delivered=set(),
     )

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("amends.outbox")
 
 DEFAULTS = RelayOptions()
+KEYS_AT_ONCE = 32
+"""The default, unless the publisher's class has an attribute `keys_at_once`."""
 
 
 class BaseRelay:
@@ -49,6 +51,7 @@ class BaseRelay:
         self._database = database
         self._publisher = Router(publisher, client, options.publish_timeout)
         self._options = options
+        self._keys_at_once: int = options.keys_at_once or getattr(type(publisher), "keys_at_once", KEYS_AT_ONCE)
         self._holder = str(uuid.uuid4())
 
         # The client may be None, or a test's stand-in that has only `start_stored`.
@@ -166,6 +169,7 @@ class BaseRelay:
             database=self._database,
             publisher=self._publisher,
             options=self._options,
+            keys_at_once=self._keys_at_once,
             signal=self._signal,
             delivered=self._delivered,
         )
