@@ -107,7 +107,7 @@ class World:
 
     def warn(self, message, *arguments, **options):
         self.log.append(message % arguments)
-        self.log += traceback.format_exception(options["exc_info"]) if "exc_info" in options else []
+        self.log += traceback.format_exception(*options["exc_info"]) if "exc_info" in options else []
 
     def resumes(self, context):
         return context.get_invocation_context().is_resumable

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, suppress
 
 from amends._client.polls import is_polling
 from amends._network.tracing import untraced
+from amends._protocol.saga_functions import LAUNCH_STEP
 from amends._text.formats import LONGEST_ERROR, LONGEST_WAIT, cut, enum_word
 from amends._warnings.repair import INFORMATIONAL, cause_name, repair_advice
 from amends.errors import AmendsError, CoordinatorUnavailableError
@@ -235,7 +236,7 @@ def blocked_message(saga: Saga) -> str:
         is_effect = saga.client_driven and not intent.method
         if intent.state == Intent.STATE_PENDING and intent.last_error and not (is_effect or is_polling(intent)):
             error = f"{cut(intent.last_error, LONGEST_ERROR)} (attempt {intent.attempt_count})"
-            call = f"step {intent.step!r}"
+            call = "its function" if intent.step == LAUNCH_STEP else f"step {intent.step!r}"
             if intent.direction == DIRECTION_COMPENSATION:
                 call = f"the compensation of {call}"
             return f"saga {saga.saga_id!r} is retrying {call}: {error}; see `amends saga get {saga.saga_id}`"

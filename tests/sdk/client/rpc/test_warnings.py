@@ -115,6 +115,13 @@ def test_only_a_pending_intent_with_an_error_blocks() -> None:
     assert "is retrying the compensation of step 'hold'" in blocked_message(undoing)
 
 
+def test_function_without_a_worker_is_not_called_a_step() -> None:
+    waiting = saga("no participant announces shop.Sales")
+    waiting.intents[0].step = "amends_run"
+
+    assert blocked_message(waiting).startswith("saga 's' is retrying its function: no participant announces")
+
+
 async def test_thousands_of_dead_letters_hide_no_other_cause(observed: pytest.LogCaptureFixture) -> None:
     async def fetch(saga_id: str) -> saga_pb2.Saga:
         step = "ship" if saga_id == "other" else "pay"

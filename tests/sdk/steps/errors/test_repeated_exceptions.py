@@ -1,5 +1,6 @@
 """The log summarizes an exception that many calls raise."""
 
+import traceback
 import uuid
 from concurrent.futures import ProcessPoolExecutor
 from ipaddress import ip_address
@@ -15,6 +16,8 @@ from amends._steps.errors.exception_reports import (
     TRACEBACK_INTERVAL_S,
     ExceptionReporter,
 )
+from amends._steps.errors.exception_summaries import SDK_FOLDER
+from amends._steps.refusals import InvalidParticipantError
 from shop.inventory.v1.inventory_pb2 import ReserveResponse
 from tests.support.participant.calls import as_step
 from tests.support.participant.plain_client import reserve, serving
@@ -107,3 +110,27 @@ async def test_count_is_logged_when_a_retry_succeeds_or_the_server_stops(recover
 
         assert (summary in caplog.text) == recovers
     assert caplog.text.count(summary) == 1
+
+
+async def test_traceback_begins_where_the_sdk_calls_the_handler(caplog):
+    async def behaviour(request, context):
+        raise ConnectionError
+
+    async with serving(behaviour) as channel:
+        await reserve(channel, as_step())
+
+    [stack] = [record.exc_info[2] for record in caplog.records if record.exc_info]
+    frames = traceback.extract_tb(stack)
+    assert [frame.filename.startswith(SDK_FOLDER) for frame in frames[:2]] == [True, False]
+    assert frames[-1].name == "behaviour"
+
+
+def test_traceback_that_never_leaves_the_sdk_stays_whole(caplog):
+    with pytest.raises(InvalidParticipantError) as raised:
+        ExceptionReporter("shop", details="everything")
+    error = raised.value.with_traceback(raised.tb.tb_next)
+
+    ExceptionReporter("shop").log("charge", error)
+
+    assert error.__traceback__.tb_next is not None
+    assert caplog.records[0].exc_info[2] is error.__traceback__
