@@ -32,7 +32,11 @@ BASKET = Basket([Line("tea"), Line("rum", "gift"), Line("gin", "gift")])
 SALE = Sale(BASKET, datetime(2027, 3, 1, tzinfo=UTC))
 
 
-@pytest.mark.parametrize("value", [BASKET, SALE], ids=["only classes", "with a protobuf message"])
+@pytest.mark.parametrize(
+    "value",
+    [Line("rum", "gift"), Line("tea"), BASKET, SALE],
+    ids=["flat", "flat with None", "only classes", "with a protobuf message"],
+)
 def test_attach_restores_what_detach_removes(value):
     message = to_message(type(value), value)
     marked = message.SerializeToString(deterministic=True)
@@ -47,6 +51,7 @@ def test_attach_restores_what_detach_removes(value):
 @pytest.mark.parametrize(
     ("value", "part"),
     [
+        pytest.param(Line("tea"), lambda line: line, id="flat"),
         pytest.param(BASKET, lambda basket: basket, id="outermost"),
         pytest.param(BASKET, lambda basket: basket.lines[1], id="item"),
         pytest.param(SALE, lambda sale: sale.time, id="protobuf message"),
@@ -60,3 +65,15 @@ def test_detach_keeps_the_fields_of_a_newer_type(value, part):
 
     assert NEWER_FIELD in part(message).SerializeToString()
     assert not may_have_marks(message.SerializeToString())
+
+
+def test_flat_message_without_marks_keeps_its_only_undeclared_field():
+    message = to_message(Line, Line("tea"))
+    detach(message)
+    message.MergeFromString(NEWER_FIELD)
+    unmarked = message.SerializeToString()
+
+    table = detach(message)
+
+    assert not table.runs
+    assert message.SerializeToString() == unmarked

@@ -151,6 +151,16 @@ def values_of(message: Message, field: FieldDescriptor) -> list[Any]:
 
 def detach(message: Any, *, removes: bool = True) -> MarksTable:
     """Return all marks of a message, and by default remove them."""
+    if removes and _is_flat(message.DESCRIPTOR) and len(UnknownFieldSet(message)) == 1:  # the usual payload
+        table = MarksTable()
+        if (marks := marks_of(message)) is not None:
+            message.DiscardUnknownFields()
+            table.runs.add(message_count=1, marks=marks)
+        return table
+    return _detach_each(message, removes=removes)
+
+
+def _detach_each(message: Any, *, removes: bool) -> MarksTable:
     by_path: dict[tuple[int, ...], list[PayloadMarks | None]] = defaultdict(list)
     has_only_marks = class_rules(message.DESCRIPTOR) is not None
     for path, inner in python_messages(message):
@@ -178,6 +188,12 @@ def attach(message: Message, table: MarksTable | None) -> None:
     """Put back the marks that `detach` returned."""
     if table is None:
         return
+    # Most payloads have only their own marks, and a replay reads every earlier response again.
+    if len(table.runs) == 1 and class_rules(message.DESCRIPTOR) is not None:
+        run = table.runs[0]
+        if run.message_count and run.HasField("marks") and not run.path:
+            add_marks(message, run.marks)
+            return
 
     runs: dict[tuple[int, ...], list[Iterator[bytes]]] = defaultdict(list)
     for run in table.runs:
@@ -235,6 +251,12 @@ def split_accepted_request(response: bytes, kind: Descriptor) -> tuple[bytes, by
     request = carrier.accepted_request
     carrier.ClearField("accepted_request")
     return carrier.SerializeToString(), request
+
+
+@lru_cache(maxsize=2048)
+def _is_flat(message: Descriptor) -> bool:
+    """Whether a message is derived, and holds no other message."""
+    return class_rules(message) is not None and not (_python_fields(message) or _holds_other_messages(message))
 
 
 @lru_cache(maxsize=2048)
