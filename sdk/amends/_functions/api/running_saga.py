@@ -7,7 +7,7 @@ import logging
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, cast, get_args, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
@@ -720,8 +720,8 @@ class RunningSaga(RunMembers):
 
         response = call.method.response
         undo = options.get("compensation")
-        may_refuse_by_result = response is bool or NoneType in get_args(response)
-        if may_refuse_by_result and isinstance(undo, Call) and not undo.template.sources:
+        ignores_result = isinstance(undo, Call) and not undo.template.sources
+        if ignores_result and (response is bool or NoneType in get_args(response)):
             self._run.mistakes.add_fault(FALSE_RESULT_COMPENSATED, name)
 
         self._run.ask(step)
@@ -774,6 +774,11 @@ class RunningSaga(RunMembers):
 def _check_name(name: object) -> None:
     if not isinstance(name, str):  # The error names only the type, because the value may be secret.
         raise DefinitionError(f"a step takes its name first, got {type(name).__name__}")
+    _check_spelling(name)
+
+
+@lru_cache(maxsize=1_024)
+def _check_spelling(name: str) -> None:
     check_identifier("step", name, "_")
     if name == LAUNCH_STEP:
         raise DefinitionError(f"the step name {name!r} is reserved: choose another")

@@ -202,8 +202,11 @@ class Mistakes:
         ends during the invoice's backoff, and the function takes the paid order for an expired one.
         """
         wait = self._early_timeout
+        if wait is None:
+            return
+
         stopped = (task.is_cancelled or (has_returned and self._branches.is_running(task)) for task in self._owed_work)
-        if wait and any(stopped):
+        if any(stopped):
             self._early_timeout = None
             self.add_fault(faults.INTERRUPTING_WAIT, wait.name, wait.line)
             # A cancelled task ends only after the function has asked for its next step.

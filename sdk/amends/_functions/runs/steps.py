@@ -7,6 +7,7 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import Enum, auto
+from functools import lru_cache
 from typing import Any
 
 from amends._client.added_steps.step_requests import CompensationOptions, Prepared, StepRequests, packed_request
@@ -17,7 +18,6 @@ from amends._definition.options import OnUnknown, Retry, check_type
 from amends._functions.runs.branches import Branch, current_branch, current_line
 from amends._functions.runs.coordinator import StepRequest
 from amends._payloads.protos.descriptors import step_options
-from amends._payloads.protos.proto_files import heartbeat_s
 from amends._protocol.saga_functions import BINDING_FAILED, COMPENSATION_SUFFIX, signal_of
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2
@@ -33,6 +33,9 @@ _ROLLBACK_OPTIONS = {"compensation", "on_unknown", "settle_delay", *Compensation
 _LONG_BUDGET = timedelta(hours=1)
 LONG_RETRY = Retry(initial_delay=timedelta(seconds=1), maximum_delay=timedelta(minutes=1), total_timeout=_LONG_BUDGET)
 """The coordinator's default for a call that must succeed."""
+
+_timeout_message = lru_cache(maxsize=256)(duration_message)
+"""A loop repeats its timeout in each replay. A `Wait` copies the shared message."""
 
 
 class OnCancel(Enum):
@@ -114,7 +117,7 @@ class AskedWait:
     @classmethod
     def of(cls, name: str, timeout: timedelta | None, end_time: datetime | None, *, past_pivot: bool) -> AskedWait:
         check_type(f"step {name!r}: past_pivot", past_pivot, bool)
-        wait = Wait(step=name, timeout=duration_message(timeout), past_pivot=past_pivot or not signal_of(name))
+        wait = Wait(step=name, timeout=_timeout_message(timeout), past_pivot=past_pivot or not signal_of(name))
         if end_time is not None:
             wait.end_time.FromDatetime(end_time)
         return cls(name, wait, is_meant_to_race=past_pivot)
@@ -366,7 +369,7 @@ class AskedCall:
 
 def _is_long(method: Method[..., Any, Any]) -> bool:
     if method.child is None:
-        return heartbeat_s(method.descriptor) > 0
+        return method.has_heartbeat
     writes = (step for step in method.child.saga.steps if step.effect_stays or step.kind is not StepKind.READ_ONLY)
     return any(step.has_action and _is_long(step.action.call.method) for step in writes)
 
