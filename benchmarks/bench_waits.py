@@ -5,10 +5,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
+from dataclasses import dataclass
 from datetime import timedelta
-from statistics import median
+from functools import partial
+from statistics import mean, median
 
-from amends import Committed, RunningSaga, Saga, Service, Signal
+from amends import Committed, RunningSaga, Saga, Service, testing
+from amends.testing import Rehearsal
 from benchmarks.limits import functions
 from benchmarks.limits.harness import MEMORY_CAP_BYTES, started
 from benchmarks.limits.sleepers import query, until
@@ -18,6 +21,7 @@ from benchmarks.measuring import Figures, peak_rss_bytes, publish
 IDLE_S = 10
 REST_S = 0.05
 """Lets the previous run end, so that each measured request is alone."""
+SHORT_REPEATS = 5
 LEDGER_BYTES = "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 
 sleeping_saga = Saga("sleeping", input=functions.Loop, timeout=timedelta(days=2))
@@ -25,15 +29,31 @@ sleeping_saga.step("first", work(Work()))
 sleeping_saga.sleep("night", timedelta(days=1))
 
 
-subscriptions = Service("bench.Subscriptions")
-renewed = Signal("renewed")
+billing = Service("bench.Billing", barrier=False)
 
 
-@subscriptions.saga(timeout=timedelta(days=1), signals=[renewed], concurrency=1)
-async def subscription(saga: RunningSaga, renewals: int) -> None:
-    """Its run fills the worker, so it never stays in memory. Each wait is followed by a replay, as a long one is."""
-    for _ in range(renewals):
-        await saga.receive(renewed)
+@dataclass
+class Invoice:
+    customer: str
+    day: int
+    cents: int
+
+
+@dataclass
+class Receipt:
+    number: str
+
+
+@billing.step
+async def charge(invoice: Invoice) -> Receipt:
+    return Receipt(f"receipt-{invoice.day}")
+
+
+@billing.saga(timeout=timedelta(days=1_000))
+async def subscription(saga: RunningSaga, days: int) -> None:
+    for day in range(days):
+        await saga.call(charge(Invoice("ada", day, 100)), compensation=False)
+        await saga.sleep("day", timedelta(days=1))
 
 
 async def sleepers(name: str, saga: Saga, count: int) -> Figures:
@@ -83,35 +103,35 @@ async def questions(count: int) -> Figures:
 
 
 async def replayed_waits(count: int) -> Figures:
-    """Compare the CPU time of a function that has `count` long waits with that of one that has a tenth as many.
+    """Compare the CPU time of a function that sleeps for a day `count` times with one that does so a tenth as often.
 
-    The signals follow each other within `KEEP_S`, so the node finds most of the saga's rows in its cache.
+    Each sleep is followed by a replay. A rehearsal runs the real engine and worker on virtual time, but its ledger is
+    in memory, so a node's reads of the saga's rows are not counted.
+
+    Other load changes the CPU time of the same work, so the short function runs both before and after the long one.
     """
-    node_s: dict[int, float] = {}
-    own_s: dict[int, float] = {}  # of the worker and the client
-    async with started(functions.CASES[0], MEMORY_CAP_BYTES) as trial:
-        await trial.serve(subscriptions)
-        for renewals in (1, count // 10, count):  # The first is a warm-up.
-            began_s = time.process_time()
-            with trial.measure("waits", 1):
-                handle = await trial.client.start(subscription(renewals))
-                for number in range(renewals):
-                    await asyncio.sleep(REST_S)
-                    await handle.signal(renewed, event_id=str(number))
-                assert isinstance(await handle.wait(), Committed)
-            own_s[renewals] = time.process_time() - began_s
-            node_s[renewals] = trial.take_costs()["waits"]
+    async with Rehearsal({"billing": [billing]}) as rehearsal:
 
+        async def cpu_s(days: int) -> float:
+            began_s = time.process_time()
+            end = await rehearsal.run(subscription(days))
+            assert isinstance(end, Committed), end
+            return time.process_time() - began_s
+
+        await cpu_s(3)  # a warm-up
+        short_times_s = [await cpu_s(count // 10) for _ in range(SHORT_REPEATS)]
+        long_s = await cpu_s(count)
+        short_times_s += [await cpu_s(count // 10) for _ in range(SHORT_REPEATS)]
+
+    short_s = mean(short_times_s)
     return {
-        f"long_waits_{count}_node_cpu_s": node_s[count],
-        f"long_waits_{count}_worker_cpu_s": own_s[count],
-        "long_waits_growth": (node_s[count] + own_s[count]) / (node_s[count // 10] + own_s[count // 10]),
+        f"long_waits_{count // 10}_cpu_s": short_s,
+        f"long_waits_{count}_cpu_s": long_s,
+        "long_waits_growth": long_s / short_s,
     }
 
 
-async def measure(*, sagas: int, waits: int, asks: int, long_waits: int) -> Figures:
-    if long_waits:
-        return await replayed_waits(long_waits)
+async def measure(*, sagas: int, waits: int, asks: int) -> Figures:
     if asks:
         return await questions(asks)
 
@@ -126,7 +146,13 @@ def main() -> None:
     parser.add_argument("--waits", type=int, default=1_000, help="of the longer loop")
     parser.add_argument("--asks", type=int, default=0, help="time this many questions instead")
     parser.add_argument("--long-waits", type=int, default=0, help="time a function with this many long waits instead")
-    publish("bench-waits", asyncio.run(measure(**vars(parser.parse_args()))))
+    options = parser.parse_args()
+
+    if options.long_waits:
+        figures = testing.run(partial(replayed_waits, options.long_waits))
+    else:
+        figures = asyncio.run(measure(sagas=options.sagas, waits=options.waits, asks=options.asks))
+    publish("bench-waits", figures)
 
 
 if __name__ == "__main__":
