@@ -13,7 +13,6 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from types import TracebackType
 
 from google.protobuf.message import Message
 
@@ -22,11 +21,11 @@ from amends._protocol import headers
 from amends._steps import arguments, wire
 from amends._steps.errors.exception_chains import exception_chain
 from amends._steps.errors.exception_summaries import (
-    SDK_FOLDER,
     details_text,
     dev_summary,
     origin_text,
     places_in,
+    without_dispatch,
 )
 from amends._steps.errors.rejection_messages import without_secrets
 from amends._steps.tracing import server_span
@@ -127,23 +126,13 @@ class ExceptionReporter:
 
 def log_exception(write: Callable[..., None], text: str, error: BaseException, payloads: Iterable[Message]) -> None:
     """Pass a traceback without the payloads' sensitive fields to a logger's method."""
-    stack = _without_dispatch(error.__traceback__)
+    stack = without_dispatch(error.__traceback__)
     printed = "".join(traceback.format_exception(type(error), error, stack))
     masked = without_secrets(printed, error, payloads)
     if masked == printed:
         write("%s", text, exc_info=(type(error), error, stack))
     else:  # With `exc_info`, each log handler would format the secret again.
         write("%s\n%s", text, masked.rstrip())
-
-
-def _without_dispatch(stack: TracebackType | None) -> TracebackType | None:
-    """Begin a traceback at the line where the SDK calls other code. One that never leaves the SDK stays whole."""
-    caller = entry = stack
-    while entry is not None:
-        if not entry.tb_frame.f_code.co_filename.startswith(SDK_FOLDER):
-            return caller
-        caller, entry = entry, entry.tb_next
-    return stack
 
 
 def _origin(error: BaseException) -> tuple[object, ...]:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from itertools import takewhile
 from pathlib import Path
+from types import TracebackType
 from typing import Any, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
@@ -48,6 +49,16 @@ def places_in(error: BaseException) -> list[Place]:
         for frame, line in traceback.walk_tb(error.__traceback__)
         if not frame.f_code.co_filename.startswith(SDK_FOLDER)
     ]
+
+
+def without_dispatch(stack: TracebackType | None) -> TracebackType | None:
+    """Begin a traceback at the line where the SDK calls other code. One that never leaves the SDK stays whole."""
+    caller = entry = stack
+    while entry is not None:
+        if not entry.tb_frame.f_code.co_filename.startswith(SDK_FOLDER):
+            return caller
+        caller, entry = entry, entry.tb_next
+    return stack
 
 
 def origin_text(error: BaseException) -> str:
