@@ -91,8 +91,8 @@ SEALED = "amends-sealed"
 this response without consulting its barrier."""
 ROW_CHECKED = "amends-row-checked"
 """`1`, with a compensation's `OK`: the participant obeyed `amends-lacks-response` or `amends-if-unrecorded`. Without
-it, the saga becomes `unproven` after the first header, and may after the second. A participant without a barrier may
-send it in answer to the second."""
+it, the compensation is parked after the first header, and the saga may become `unproven` after the second. A
+participant without a barrier may send it in answer to the second."""
 ACTION_RESPONSE = "amends-action-response"
 """`1`, with `OK`, in answer to `amends-lacks-response`: nothing ran, and the body is the action's stored response. A
 `RecoveredResponse` needs no trailer."""
