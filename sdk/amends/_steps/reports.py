@@ -1,4 +1,12 @@
-"""The reports of one attempt, and the rules for a handler that was told to stop or has a checkpoint."""
+"""The reports of one attempt, and the rules for a handler that was told to stop or has a checkpoint.
+
+A handler's end proves that its work has stopped only if no task or thread of it may go on. The attempt ends like a
+broken call if `StepStopped` comes from another task without a task group, as through `asyncio.gather`, or from one of
+several threads that report. `Rejected` and `TryLater` prove nothing in those cases either.
+
+If another task has reported, or another thread that is still alive, a thread may be in the middle of a piece. The
+worker then waits for one heartbeat before it confirms a stop or a refusal, except during its own shutdown.
+"""
 
 from __future__ import annotations
 

@@ -35,7 +35,8 @@ STATUS_IS_NO_REJECTION = WarningKind(
     "amends.participant",
     "the handler of {method} ended with {status}, which is no rejection, so the call is retried{attempt}. If the"
     " handler refuses the request for good, raise Rejected or use FAILED_PRECONDITION",
-    "The handler used a gRPC status that reads like a refusal, but that [does not prove](calls.md) that it did"
+    "The handler used a gRPC status that reads like a refusal, but that"
+    " [does not prove](../concepts/semantics.md#call-outcomes) that it did"
     " nothing.",
 )
 CALLS_QUEUED = WarningKind(
