@@ -49,7 +49,7 @@ async def charge(invoice: Invoice) -> Receipt:
     return Receipt(f"receipt-{invoice.day}")
 
 
-@billing.saga(timeout=timedelta(days=1_000))
+@billing.saga(timeout=timedelta(days=400))
 async def subscription(saga: RunningSaga, days: int) -> None:
     for day in range(days):
         await saga.call(charge(Invoice("ada", day, 100)), compensation=False)
@@ -145,7 +145,7 @@ def main() -> None:
     parser.add_argument("--sagas", type=int, default=100_000)
     parser.add_argument("--waits", type=int, default=1_000, help="of the longer loop")
     parser.add_argument("--asks", type=int, default=0, help="time this many questions instead")
-    parser.add_argument("--long-waits", type=int, default=0, help="time a function with this many long waits instead")
+    parser.add_argument("--long-waits", type=int, default=0, help="time this many daily waits instead, below 400")
     options = parser.parse_args()
 
     if options.long_waits:
