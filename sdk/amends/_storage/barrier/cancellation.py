@@ -7,9 +7,10 @@ evaluates the claim. While a migration holds the whole table, only a cancel requ
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from typing import Any
 
-from amends._storage.barrier.errors import UndecidedError, log
+from amends._storage.barrier.errors import UndecidedError
 
 CANCEL_TIMEOUT_S = 1.0
 
@@ -46,7 +47,5 @@ class CancellableClaim:
         with self._lock:
             if self._is_running:
                 self._is_cancelled = True
-                try:
+                with suppress(Exception):  # The watchdog then reports the handler as overdue.
                     self._driver.cancel_safe(timeout=CANCEL_TIMEOUT_S)
-                except Exception as error:  # noqa: BLE001 - the watchdog must go on
-                    log.warning("cannot cancel a wait for the barrier's table: %r", error)
