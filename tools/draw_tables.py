@@ -46,26 +46,14 @@ from tools import limit_rows, sdk_index
 
 CHECKOUT = Path(__file__).resolve().parent.parent
 SECTION = re.compile(r"<!-- generated: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
-PROTO_COMMENT = re.compile(r"((?:^ *//.*\n)+) *(ERROR_REASON_\w+) =", re.MULTILINE)
+PROTO_COMMENT = re.compile(r"((?:^ *//.*\n)+) *(?:rpc (\w+)\(|(ERROR_REASON_\w+) =)", re.MULTILINE)
 
-# The heading of each group of options that the page describes in full, with the group's first and last option.
+# The heading of each group of options that several commands take, with the group's first and last option.
 SHARED_OPTIONS = (
-    ("Global options", "--version", "--reveal"),
+    ("Coordinator address", "--coordinator", "--coordinator"),
+    ("Required reason", "--reason", "--reason"),
     ("Saga filters", "--state", "--lock"),
-    ("Dead letter filters", "--saga ID", "--error-reason"),
-)
-
-# A participant in another language neither reads nor sends these, so its protocol only names them.
-PYTHON_SDK_HEADERS = (
-    headers.CHECKPOINT,
-    headers.SAGA_TIME,
-    headers.BREAKPOINTS,
-    headers.MARKS,
-    headers.CHECKED_FIELDS,
-    headers.TOTAL,
-    headers.CALL_STREAM,
-    headers.PROGRESS,
-    headers.EXCEPTION,
+    ("Dead letter filters", "--saga", "--error-reason"),
 )
 
 
@@ -75,19 +63,25 @@ def table(titles: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
 
 
 def proto_comments() -> dict[str, str]:
-    """Return the comment above each error reason, joined into one line."""
+    """Return the comment above each RPC and error reason, joined into one line."""
     return {
-        reason: " ".join(line.strip().removeprefix("//").strip() for line in comment.splitlines())
+        rpc or reason: " ".join(line.strip().removeprefix("//").strip() for line in comment.splitlines())
         for proto in (CHECKOUT / "proto" / "amends" / "v1").glob("*.proto")
-        for comment, reason in PROTO_COMMENT.findall(proto.read_text("utf-8"))
+        for comment, rpc, reason in PROTO_COMMENT.findall(proto.read_text("utf-8"))
     }
 
 
 def methods() -> str:
-    rows = (
-        (f"`{service.full_name}`", ", ".join(f"`{rpc.name}`" for rpc in service.methods)) for service in PUBLIC_SERVICES
+    summaries = {
+        name: "Reserved; returns `UNIMPLEMENTED`." if "UNIMPLEMENTED" in text else re.split(r"(?<=\.) ", text)[0]
+        for name, text in proto_comments().items()
+    }
+    return "\n".join(
+        table(
+            (f"`{service.full_name}`", "Purpose"), ((f"`{rpc.name}`", summaries[rpc.name]) for rpc in service.methods)
+        )
+        for service in PUBLIC_SERVICES
     )
-    return table(("Service", "Methods"), rows)
 
 
 def reasons() -> str:
@@ -126,23 +120,19 @@ def constants(module: ModuleType, comment: str) -> dict[str, str]:
     return {getattr(module, name): docstrings[name] for name in re.findall(r"^(\w+) =", group, re.MULTILINE)}
 
 
-def header_table(title: str, descriptions: Mapping[str, str]) -> str:
-    rows = ((f"`{name}`", text) for name, text in descriptions.items() if name not in PYTHON_SDK_HEADERS)
-    text = table((title, "Value"), rows)
-    if sdk_names := ", ".join(f"`{name}`" for name in descriptions if name in PYTHON_SDK_HEADERS):
-        text += f"\nOnly the Python SDK uses these, so ignore them: {sdk_names}.\n"
-    return text
+def header_table(title: str, comment: str) -> str:
+    return table((title, "Value"), ((f"`{name}`", text) for name, text in constants(headers, comment).items()))
 
 
 def call_headers() -> str:
     """List the headers of a call, except for the step terms that the barrier protocol describes."""
     protocol = (sdk_index.REFERENCE / "barrier-protocol.md").read_text("utf-8")
-    descriptions = {
-        name: text
+    rows = (
+        (f"`{name}`", text)
         for name, text in constants(headers, "# From the coordinator to a participant").items()
         if not (text.startswith("A step term:") and f"`{name}" in protocol)
-    }
-    return header_table("Header", descriptions)
+    )
+    return table(("Header", "Value"), rows)
 
 
 def log_events() -> str:
@@ -179,7 +169,7 @@ def settings() -> str:
 
 
 def commands() -> str:
-    """Return Typer's Markdown for every command, without what repeats itself or is left to `--help`."""
+    """Return Typer's Markdown for every command, without the parts that only repeat themselves."""
     typer = [sys.executable, "-X", "utf8", "-m", "typer", "amends.cli.app", "utils", "docs", "--name", "amends"]
     text = subprocess.check_output(typer, encoding="utf-8")
     text = re.sub(r"\* `--help`.*\n|\*\*Commands\*\*:\n\n(\*.*\n)+", "", text)
@@ -190,30 +180,23 @@ def commands() -> str:
     text = re.sub(r"^(\* `[^-].*)  \[required\]", r"\1", text, flags=re.MULTILINE)  # The usage line shows that.
     text = re.sub(r"\* `ID`: The (saga|dead letter)'s id\.\n", "", text)
     text = re.sub(r"\n{3,}", "\n\n", text)
-    text = f"#{text.strip()}\n"  # The page has its own title.
-
-    text, shared = _split_shared_options(text)
-    return re.sub(r"(?:^\* (?:`-|\[).*\n)+", _option_names, text, flags=re.MULTILINE) + shared
+    text = re.sub(r"^(\* .*\n)\n(?=\* )", r"\1", text, flags=re.MULTILINE)  # Arguments and options form one list.
+    return _with_shared_options(f"#{text.strip()}\n")  # The page has its own title.
 
 
-def _split_shared_options(text: str) -> tuple[str, str]:
-    """Replace each group of `SHARED_OPTIONS` with a link. Also return the section that describes those groups."""
+def _with_shared_options(text: str) -> str:
+    """Describe each group of `SHARED_OPTIONS` once, and link to it from the commands that have exactly that group."""
     shared = "\n## Shared options\n"
     for heading, first, last in SHARED_OPTIONS:
-        start = text.index(f"* `{first}")
-        last_line = text.index(f"* `{last}", start)
+        start = text.index(f"* `{first} ")
+        last_line = text.index(f"* `{last} ", start)
         options = text[start : text.index("\n", last_line)]
 
+        label = f"`{first}`" if first == last else heading
         anchor = heading.lower().replace(" ", "-")
-        text = text.replace(f"{options}\n", f"* [{heading.lower()}](#{anchor})\n")
+        text = text.replace(f"{options}\n", f"* [{label}](#{anchor})\n")
         shared += f"\n### {heading}\n\n{options}\n"
-    return text, shared
-
-
-def _option_names(bullets: re.Match[str]) -> str:
-    """Reduce a list of options to a line with their names, and its links to shared options."""
-    found = re.findall(r"^\* (?:(\[.*)|`(?:-\w, )?(--[\w-]+))", bullets[0], flags=re.MULTILINE)
-    return f"Options: {', '.join(link or f'`{name}`' for link, name in found)}\n"
+    return text + shared
 
 
 METRIC_LABELS: dict[str, tuple[str, ...]] = {
@@ -309,8 +292,8 @@ GENERATORS: Mapping[str, Callable[[], str]] = {
     "sdk-index": lambda: "\n".join(sdk_index.sections()),
     "commands": commands,
     "call-headers": call_headers,
-    "trailers": lambda: header_table("Trailer", constants(headers, "# Trailers")),
-    "client-headers": lambda: header_table("Header", constants(headers, "# From a client to the coordinator")),
+    "trailers": lambda: header_table("Trailer", "# Trailers"),
+    "client-headers": lambda: header_table("Header", "# From a client to the coordinator"),
     "log-events": log_events,
     "warnings": warning_entries,
     "metrics": metrics,
