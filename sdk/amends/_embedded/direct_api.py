@@ -66,7 +66,7 @@ class DirectApi:
     async def _serve(self, request_class: type[Message], context: _ApiContext, deadline_s: float) -> Message:
         if not self._is_open:
             raise rpc_error(*STOPPED)
-        details, response_class = _method_of(request_class)
+        details, response_class = _method_of(request_class.__name__)
         handler: Any = self._server.service(details)  # Any: the stubs describe sync handlers
         # The API serves some unary methods as client-streaming. Those get their request from `context.read()`.
         behaviour = handler.unary_unary or handler.stream_unary
@@ -117,7 +117,7 @@ class _ApiContext(SocketContext, LeanContext):
 
 
 @cache
-def _method_of(request_class: type[Message]) -> tuple[CallDetails, type[Message]]:
+def _method_of(request_name: str) -> tuple[CallDetails, type[Message]]:
     """Return what selects the handler of a request, and the class of its response."""
-    method = request_class.__name__.removesuffix("Request")
+    method = request_name.removesuffix("Request")
     return CallDetails(f"/amends.v1.SagaService/{method}", ()), getattr(pb, f"{method}Response")

@@ -199,11 +199,12 @@ def http_status(error: BaseException) -> int:
 
 
 def _rule_for(error: BaseException) -> _Rule:
-    return _rule_of_class(type(error), len(sys.modules))
+    kind: type = type(error)  # mypy does not take the class of an exception for hashable.
+    return _rule_of_class(kind, len(sys.modules))
 
 
 @lru_cache(maxsize=256)
-def _rule_of_class(kind: type[BaseException], _module_count: int) -> _Rule:
+def _rule_of_class(kind: type, _module_count: int) -> _Rule:
     """The table sees only imported modules, so their count is part of the cache's key."""
     for path, rule in _RULES.items():
         if issubclass(kind, imported_classes(path)) and (rule.covers_subclasses or path.endswith(f".{kind.__name__}")):
