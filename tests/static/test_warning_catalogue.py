@@ -17,7 +17,6 @@ OTHER_WARNINGS = {
     "_client/rpc/notices.py": 1,
     "_warnings/emitting.py": 1,  # `emit` itself
     "_network/tls/files.py": 1,
-    "_storage/barrier/cancellation.py": 1,
     "_storage/barrier/errors.py": 1,
     "_storage/barrier/lost_locks.py": 1,
     "_storage/outbox/lease.py": 2,

@@ -51,7 +51,8 @@ class BaseRelay:
         self._database = database
         self._publisher = Router(publisher, client, options.publish_timeout)
         self._options = options
-        self._keys_at_once: int = options.keys_at_once or getattr(type(publisher), "keys_at_once", KEYS_AT_ONCE)
+        usual_keys: int = getattr(type(publisher), "keys_at_once", KEYS_AT_ONCE)
+        self._keys_at_once = options.keys_at_once or usual_keys
         self._holder = str(uuid.uuid4())
 
         # The client may be None, or a test's stand-in that has only `start_stored`.
