@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from operator import itemgetter
+from threading import Lock
+from typing import TYPE_CHECKING, Any
 
+from cachetools import LRUCache, cached
 from google.protobuf.message import DecodeError
 
 from amends._protocol import headers
 from amends._protocol.payloads.marks import (
     HEADER_LIMIT_BYTES,
+    MARKS_TAG,
     detach,
     header_of,
     marks_of,
@@ -22,15 +26,35 @@ from amends._protocol.payloads.rules import field_rule
 from amends.v1.payload_marks_pb2 import MarksTable, PayloadMarks
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.sizes import DETACHED_CACHE_BYTES
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
 
     from amends_coordinator.core.model.ids import Metadata
 
+Detached = tuple[bytes, MarksTable | None]
 
-def detached(value: bytes, kind: Descriptor) -> tuple[bytes, MarksTable | None]:
-    """Return a payload without anything that the SDK added to it, and its marks. Damaged bytes stay as they are."""
+MIN_CACHED_OBJECTS = 100
+
+
+def detached(value: bytes, kind: Descriptor) -> Detached:
+    """Return a payload without anything that the SDK added to it, and its marks. Damaged bytes stay as they are.
+
+    This visits each nested object in Python, and every read, watch and replay of a saga asks for the same payloads
+    again. The result for a payload with many objects is therefore cached, and the caller must not change it.
+    """
+    if value.count(MARKS_TAG) < MIN_CACHED_OBJECTS:
+        return _detached(value, kind)
+    return _detached_with_size(value, kind)[0]
+
+
+@cached(LRUCache[Any, Any](DETACHED_CACHE_BYTES, getsizeof=itemgetter(1)), lock=Lock())
+def _detached_with_size(value: bytes, kind: Descriptor) -> tuple[Detached, int]:
+    return _detached(value, kind), len(value)
+
+
+def _detached(value: bytes, kind: Descriptor) -> Detached:
     try:
         value, _ = split_accepted_request(value, kind)
         if not may_have_marks(value):

@@ -39,7 +39,7 @@ ACCEPTED_LIMIT_BYTES = 256 << 10
 
 _MARKS = MarkedPayload.MARKS_FIELD_NUMBER
 _ACCEPTED = MarkedPayload.ACCEPTED_REQUEST_FIELD_NUMBER
-_MARKS_TAG = MarkedPayload(marks=[b""]).SerializeToString()[:-1]
+MARKS_TAG = MarkedPayload(marks=[b""]).SerializeToString()[:-1]
 _ACCEPTED_TAG = MarkedPayload(accepted_request=b"").SerializeToString()[:-1]
 _LENGTH_DELIMITED = 2
 
@@ -117,12 +117,12 @@ def sent_fields(message: Message) -> set[int]:
 
 def may_have_marks(data: bytes) -> bool:
     """Test a serialized payload without parsing it."""
-    return _MARKS_TAG in data
+    return MARKS_TAG in data
 
 
 def has_sdk_fields(data: bytes) -> bool:
     """Return False if a serialized payload surely has neither marks nor an accepted request."""
-    return _MARKS_TAG in data or _ACCEPTED_TAG in data
+    return MARKS_TAG in data or _ACCEPTED_TAG in data
 
 
 def python_messages(message: Any, path: tuple[int, ...] = ()) -> Iterator[tuple[tuple[int, ...], Any]]:
