@@ -10,6 +10,7 @@ from google.protobuf import any_pb2
 from google.protobuf.descriptor_pool import DescriptorPool
 
 from amends._payloads import to_message
+from amends.cli.operator import python_text
 from amends.cli.operator.payloads import payload_text
 from amends.cli.operator.python_text import one_line
 
@@ -61,3 +62,16 @@ def test_a_payload_of_an_unknown_type_keeps_its_type_and_its_bytes():
     text = payload_text(any_pb2.Any(type_url="a/b.C", value=b"x"), DescriptorPool())
 
     assert one_line(text) == '{"@type": "a/b.C", "base64": "eA=="}'
+
+
+def test_a_long_collection_is_formatted_only_as_far_as_it_is_shown(monkeypatch):
+    arguments = make_dataclass("LongArguments", [("rows", list[dict[int, Seat]])])
+    rows = [{number: Seat(number) for number in range(20)} for _ in range(20)]
+    message = to_message(arguments, arguments(rows), "the request")
+    whole = python_text.python_text(message)
+
+    monkeypatch.setattr(python_text, "MAX_ITEMS_CHARS", 200)
+    text = python_text.python_text(message)
+
+    assert text[:201] == whole[:201]
+    assert text.count("Seat(") < 20

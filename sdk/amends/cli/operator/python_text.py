@@ -26,12 +26,16 @@ from amends._protocol.payloads.value_marks import field_marks, map_entries, orde
 from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from google.protobuf.descriptor import FieldDescriptor
 
     from amends._protocol.payloads.value_marks import FieldMarks
     from amends.v1.payload_marks_pb2 import ValueMarks
 
 LINE_WIDTH = 60
+MAX_ITEMS_CHARS = 50_000
+"""The console shows no more of a payload, and the CLI shows less, so a collection's further items are not formatted."""
 _FORMATS = {
     PayloadValue.FORMAT_DECIMAL: "Decimal({!r})",
     PayloadValue.FORMAT_UUID: "UUID({!r})",
@@ -56,7 +60,7 @@ def python_text(message: Any, *, as_arguments: bool = False) -> str:
     if form in (BOX, UNION):
         return "".join(fields.values())
     if form == TUPLE:
-        return _enclosed("(", list(fields.values()), ")")
+        return _enclosed("(", fields.values(), ")")
 
     arguments = [f"{name}={text}" for name, text in fields.items()]
     return ",\n".join(arguments) if as_arguments else _enclosed(f"{message.DESCRIPTOR.name}(", arguments, ")")
@@ -102,9 +106,9 @@ def _field_text(value: Any, field: FieldDescriptor, rule: PayloadValue, marks: F
     if not field.is_repeated:
         return _value_text(value, rule, marks.get(None))
     if value_field(field) is field:
-        return _enclosed("[", [_value_text(item, rule, marks.get(index)) for index, item in enumerate(value)], "]")
+        return _enclosed("[", (_value_text(item, rule, marks.get(index)) for index, item in enumerate(value)), "]")
     entries = map_entries(value, marks)
-    return _enclosed("{", [f"{key!r}: {_value_text(value[key], rule, own)}" for key, own in entries.items()], "}")
+    return _enclosed("{", (f"{key!r}: {_value_text(value[key], rule, own)}" for key, own in entries.items()), "}")
 
 
 def _value_text(value: Any, rule: PayloadValue, marks: ValueMarks | None = None) -> str:
@@ -123,7 +127,15 @@ def _value_text(value: Any, rule: PayloadValue, marks: ValueMarks | None = None)
     return f"{kind.name}({text_format.MessageToString(value, as_one_line=True, as_utf8=True)})"
 
 
-def _enclosed(opening: str, items: list[str], closing: str) -> str:
+def _enclosed(opening: str, texts: Iterable[str], closing: str) -> str:
+    items: list[str] = []
+    length = 0
+    for text in texts:
+        items.append(text)
+        length += len(text)
+        if length > MAX_ITEMS_CHARS:
+            break
+
     line = ", ".join(items)
     if len(line) <= LINE_WIDTH:
         return opening + line + closing
