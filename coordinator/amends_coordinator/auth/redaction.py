@@ -6,21 +6,23 @@ fields, which a newer proto may mark, bytes that do not parse, and the content o
 
 from __future__ import annotations
 
+from threading import Lock
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+from cachetools import LRUCache, cached
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
-from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
+from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types, set_digest
 from amends_coordinator.definitions.protobuf.fields import field_values
+from amends_coordinator.definitions.protobuf.schema import Schema
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
-
-    from amends_coordinator.definitions.protobuf.schema import Schema
+    from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 MASK = "[REDACTED]"
 MAX_DEPTH = 100  # protobuf's own limit restarts inside each `Any`
@@ -55,6 +57,17 @@ def may_be_masked(type_name: str, schema: Schema) -> bool:
     except DescriptorError:
         return True
     return sensitive
+
+
+def _types_key(files: FileDescriptorSet, *type_names: str) -> object:
+    return set_digest(files), type_names
+
+
+@cached(LRUCache[Any, bool](10_000), key=_types_key, lock=Lock())
+def may_mask_any(files: FileDescriptorSet, *type_names: str) -> bool:
+    """Like `may_be_masked`, for types without a schema. Building one takes longer than the rest of a list's item."""
+    schema = Schema(files)
+    return any(may_be_masked(name, schema) for name in type_names)
 
 
 def _class_of(type_name: str, schema: Schema) -> tuple[type[Message], bool]:

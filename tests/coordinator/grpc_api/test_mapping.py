@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import dataclasses
+from contextvars import copy_context
+from unittest.mock import Mock
+
 import pytest
 from google.protobuf.wrappers_pb2 import BytesValue
 from msgspec.structs import replace
 
 from amends.v1 import saga_pb2
+from amends_coordinator.auth import redaction
+from amends_coordinator.auth.caller import current_caller
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import IndexedIntents
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, IntentState, Outcome, SagaState
 from amends_coordinator.definitions.bindings.keys import key_uuid
+from amends_coordinator.grpc_api import mapping
 from amends_coordinator.grpc_api.mapping import definition_message, saga_summary
 from scenario.v1 import scenario_pb2
 from tests.support.api.samples import NOW, compiled_errand, errand, failed_saga, stored_errand
@@ -88,6 +95,24 @@ def test_unbuilt_request_is_unset() -> None:
     saga = replace(stored.saga, intents=IndexedIntents.of([parked]))
     message = saga_with_rows(replace(stored, saga=saga), definition, ledger_name="default")
     assert not message.intents[0].HasField("request")
+
+
+def test_definition_without_sensitive_literals_is_inspected_once(monkeypatch) -> None:
+    """The console's overview and its holds list every definition on each visit."""
+    schema = Mock(wraps=redaction.Schema)
+    monkeypatch.setattr(redaction, "Schema", schema)
+    monkeypatch.setattr(mapping, "Schema", schema)
+    redaction.may_mask_any.cache_clear()
+    definition = errand()
+    definition.steps[0].action.request.literals.Pack(scenario_pb2.DoRequest(name="a"))
+    stored = dataclasses.replace(stored_errand(), content=definition.SerializeToString())
+    as_viewer = copy_context()
+    as_viewer.run(current_caller.set, replace(current_caller.get(), masked=True))
+
+    messages = [as_viewer.run(definition_message, stored) for _ in range(3)]
+
+    assert not any(message.redacted for message in messages)
+    assert schema.call_count == 1
 
 
 def test_definition_has_version_and_create_time() -> None:

@@ -111,7 +111,7 @@ async def list_definitions(
     """List definition versions, newest first. The default version of each name is marked."""
 
     versions: list[SagaDefinition] = []
-    request = ListSagaDefinitionsRequest(page_size=100)
+    request = ListSagaDefinitionsRequest()
     async with connect(coordinator) as api, aclosing(api.pages(api.sagas.ListSagaDefinitions, request)) as pages:
         async for page in pages:
             versions += [definition for definition in page.definitions if name in ("", definition.name)]

@@ -51,7 +51,7 @@ class Connection(Transport):
 
     async def definitions(self) -> list[SagaDefinition]:
         """Fetch every version of every definition, newest first. They have no descriptors."""
-        pages = self.pages(self.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=100))
+        pages = self.pages(self.sagas.ListSagaDefinitions, ListSagaDefinitionsRequest(page_size=1_000))
         return [definition async for page in pages for definition in page.definitions]
 
     async def participants(self) -> list[Participant]:

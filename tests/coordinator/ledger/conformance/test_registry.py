@@ -8,6 +8,8 @@ import pytest
 
 from amends_coordinator.core.model.ids import DefinitionVersion, Instant
 from amends_coordinator.core.model.plan import StoredDefinition
+from amends_coordinator.ledger.sql.ledger import SqlLedger
+from amends_coordinator.ledger.sql.read import reads
 from amends_coordinator.ports.ledger import InstanceRow, Ledger, ParticipantRow
 from amends_coordinator.ports.ledger.defaults import OPERATOR, Registrant
 from amends_coordinator.ports.ledger.deployments import KEPT_DEPLOYMENTS, Deployment
@@ -93,6 +95,20 @@ async def test_definitions_in_pages(ledger: Ledger) -> None:
     assert sizes == [3, 3, 2]
     assert {(each.name, each.version): each for each in found} == {(each.name, each.version): each for each in stored}
     assert [each.created_time for each in found] == sorted((each.created_time for each in stored), reverse=True)
+
+
+async def test_pages_of_large_definitions_skip_none(ledger: Ledger, monkeypatch) -> None:
+    monkeypatch.setattr(reads, "LISTED_DEFINITIONS_BYTES", 2 * len(DEFINITION.content) - 1)
+    for number in range(4):
+        await ledger.put_definition(replace(DEFINITION, name=f"saga-{number}", created_time=after(1 + number)))
+
+    pages = [await ledger.list_definitions(limit=9, before=None)]
+    while pages[-1].next is not None:
+        pages.append(await ledger.list_definitions(limit=9, before=pages[-1].next))
+
+    names = [stored.name for page in pages for stored in page.definitions]
+    assert names == ["saga-3", "saga-2", "saga-1", "saga-0", DEFINITION.name]
+    assert len(pages) == (3 if isinstance(ledger, SqlLedger) else 1)
 
 
 async def test_full_last_page_of_definitions_has_no_cursor(ledger: Ledger) -> None:
