@@ -57,7 +57,8 @@ def without_dispatch(stack: TracebackType | None) -> TracebackType | None:
     while entry is not None:
         if not entry.tb_frame.f_code.co_filename.startswith(SDK_FOLDER):
             return caller
-        caller, entry = entry, entry.tb_next
+        caller = entry
+        entry = entry.tb_next
     return stack
 
 
