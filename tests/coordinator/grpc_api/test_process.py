@@ -146,10 +146,16 @@ async def test_ledger_in_use_names_its_holder(tmp_path: Path) -> None:
     assert str(first.process.pid) in line
 
 
+def test_migrate_tells_a_new_ledger_from_an_existing_one(tmp_path: Path) -> None:
+    file = tmp_path / "amends.db"
+
+    assert migrate(f"sqlite:///{file}").startswith(f"created the empty ledger {file}; ")
+    assert migrate(f"sqlite:///{file}") == f"the ledger {file} has the schema of this release"
+
+
 async def test_unknown_schema_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'amends.db'}"
-    assert "has the schema of this release" in migrate(url)
-    assert "has the schema of this release" in migrate(url)
+    migrate(url)
     with sqlite3.connect(tmp_path / "amends.db") as database:
         database.execute("UPDATE amends_version SET version_num = '9999'")
     database.close()
