@@ -259,6 +259,7 @@ def test_package_module_imports_by_name_or_path(folder: Path, runner: CliRunner)
         ("gone.json", None, "Cannot read gone.json: No such file or directory"),
         ("gone_to_check", None, "no module 'gone_to_check'"),
         ("empty.py", "", "empty.py: there is no amends.Saga at module level."),
+        ("app.py", "import json", "Name the module that defines your sagas or saga functions"),
         ("named.py:other", HEAD, "'other' is not an amends.Saga; the module has: trip."),
         ("syntax.py", "def (", "syntax.py can't be imported: invalid syntax (syntax.py, line 1)"),
         ("needs.py", "\nimport not_there", "needs.py can't be imported: it needs the module 'not_there'"),

@@ -146,7 +146,7 @@ def _sagas(module: ModuleType, target: str, name: str) -> Iterator[tuple[str, Sa
     if not known:
         raise UsageError(
             f"{target}: there is no amends.Saga at module level.",
-            "Name a module that has one: MODULE or path/to/module.py.",
+            "Name the module that defines your sagas or saga functions: MODULE or path/to/module.py.",
         )
     if name and name not in known:
         raise UsageError(f"{target}: {name!r} is not an amends.Saga; the module has: {', '.join(sorted(known))}.")
