@@ -29,8 +29,8 @@ SETTINGS = {"idle_unload_s": HOUR.total_seconds()}
 PATIENCE_S = 600
 """A crowd starts within one instant of virtual time, which can take minutes of real time on a busy machine."""
 
-SAGA_FUNCTION_PACKAGES = ("amends._functions.", "amends.participant._saga_functions.")
-"""Release 0.11.0 uses the second name."""
+SAGA_FUNCTION_PACKAGES = ("amends._functions.", "amends.participant._saga_functions.", "amends.participant._runs.")
+"""Releases 0.10.0 and 0.11.0 use the second name, and earlier ones the third."""
 
 
 def rehearse(program):
@@ -60,7 +60,7 @@ async def run_as_saga(program):
     except FunctionFailedError as error:
         observed.reports.append(str(error))
 
-    observed.reports += rehearsal.warnings
+    observed.reports += map(str, rehearsal.warnings)  # A pickle cannot name a class of another release.
     observed.timeline = rehearsal.timeline()
     return observed
 
