@@ -69,8 +69,7 @@ def event_of(number):
     )
 
 
-def relay_for(outbox, keys_at_once):
-    poll_interval = timedelta(milliseconds=10)
+def relay_for(outbox, keys_at_once, poll_interval=timedelta(milliseconds=10)):
     options = RelayOptions(poll_interval=poll_interval, publish_timeout=HOUR, lease=2 * HOUR)
     return lease.RelayLease(
         holder="own",
@@ -114,6 +113,21 @@ async def test_lost_lease_starts_no_key_that_was_read_ahead():
         await working
 
     assert outbox.published == [1]
+
+
+async def test_lease_is_renewed_during_deliveries_however_long_the_poll_interval_is():
+    outbox = Outbox(key_count=2)
+    relay = relay_for(outbox, keys_at_once=1, poll_interval=3 * HOUR)
+    relay._lease_end -= HOUR.total_seconds() * 2 / 3 - 0.2  # A renewal is due in 0.2 s.
+    first_end = relay._lease_end
+    working = asyncio.create_task(relay.work())
+
+    (await outbox.oldest_in_flight()).set_result(None)
+    await outbox.oldest_in_flight()
+    await eventually(lambda: relay._lease_end > first_end, what="the lease is renewed")
+
+    working.cancel()
+    await asyncio.wait([working])
 
 
 async def test_key_is_read_again_after_the_lease_has_expired():
