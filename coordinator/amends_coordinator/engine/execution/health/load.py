@@ -7,12 +7,11 @@ sweep restarts the idle timeout of every run on the node.
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
-
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Generator
 
     from amends_coordinator.ports.clock import Clock
 
@@ -20,34 +19,23 @@ SLOW_S = 0.5
 """On a quiet node, a request or a sweep takes a few milliseconds."""
 
 
-class Timing(Struct, eq=False):
-    """One piece of work, which ends with its `with` block."""
-
-    on_end: Callable[[Timing], None]
-
-    def __enter__(self) -> None:
-        """The time runs already."""
-
-    def __exit__(self, *_: object) -> None:
-        self.on_end(self)
-
-
 class LoadDetector:
     """Times one node's requests and sweeps."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._began_s: dict[Timing, float] = {}
+        self._began_s: dict[object, float] = {}
         self._was_slow = False
 
-    def timed(self) -> Timing:
-        """Time a `with` block that only load can delay. That excludes the wait of a long poll."""
-        timing = Timing(self._end)
-        self._began_s[timing] = self._clock.elapsed_s()
-        return timing
-
-    def _end(self, timing: Timing) -> None:
-        self._was_slow |= self._is_slow(self._began_s.pop(timing))
+    @contextmanager
+    def timed(self) -> Generator[None]:
+        """Time work that only load can delay. That excludes the wait of a long poll."""
+        token = object()
+        self._began_s[token] = self._clock.elapsed_s()
+        try:
+            yield
+        finally:
+            self._was_slow |= self._is_slow(self._began_s.pop(token))
 
     def check(self) -> bool:
         """Return whether any work has been slow since the last check, even if it has not ended."""
