@@ -25,6 +25,6 @@ def test_examples_type_check(terminal):
     terminal.copy(*(DOCS / "tutorial" / f"{name}.md" for name in path), *guides("clients"))
     terminal.run("mypy --strict first_sale.py buy.py counter.py blocking.py evening.py app.py worker.py try_again.py")
 
-    terminal.copy(README, TUTORIAL, *guides("participants", "remote-participants"))
+    terminal.copy(README, TUTORIAL, *guides("participants"))
     terminal.run("amends generate tickets.proto && amends generate --handlers plain seats.proto")
     terminal.run("mypy --strict seats.py seating.py remote.py theatre.py buy.py example.py")
