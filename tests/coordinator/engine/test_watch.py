@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 from collections import Counter
 from contextlib import aclosing
 from datetime import timedelta
@@ -136,7 +135,7 @@ async def elsewhere(node: RunningEngine, ledger: CountingLedger, *saga_ids: Saga
     saga = replace(seed.stored.saga, state=SagaState.RUNNING, ended_time=None, due_time=Instant(1))
     for saga_id in saga_ids:
         stored = StoredSaga(saga=replace(saga, id=saga_id), version=2, owner=ELSEWHERE)
-        ledger.store.records[saga_id] = dataclasses.replace(seed, stored=stored)
+        ledger.store.records[saga_id] = replace(seed, stored=stored)
 
 
 async def test_local_saga_is_streamed_without_ledger_reads() -> None:
