@@ -12,7 +12,7 @@ from benchmarks import bench_cost, counter
     [
         ("/src/coordinator/amends_coordinator/core/index/steps.py", "core"),
         ("/src/coordinator/amends_coordinator/sizes.py", "sizes"),
-        ("/src/amends/sdk/amends/_protocol/batching.py", "sdk_shared"),
+        ("/src/amends/sdk/amends/_protocol/batching.py", "sdk_protocol"),
         ("/src/amends/benchmarks/load.py", "benchmark"),
         ("/src/amends/.venv/lib/python3.11/site-packages/sqlalchemy/pool/base.py", "libraries"),
     ],

@@ -2,9 +2,10 @@
 
 import asyncio
 from copy import copy
-from dataclasses import fields, replace
 from datetime import timedelta
 from unittest.mock import patch
+
+from msgspec.structs import asdict, replace
 
 from amends.testing import Rehearsal
 from amends.v1 import annotations_pb2
@@ -72,8 +73,7 @@ class Deployment(Rehearsal):
         """Copy the ledger once it has this many sagas."""
         await _until(lambda: len(self._store.records) >= saga_count)
         store = self._store
-        tables = {each.name: getattr(store, each.name) for each in fields(store)}
-        tables = {name: dict(table) for name, table in tables.items() if isinstance(table, dict)}
+        tables = {name: dict(table) for name, table in asdict(store).items() if isinstance(table, dict)}
         tables |= {name: {key: copy(row) for key, row in tables[name].items()} for name in ("records", "nodes")}
         return replace(store, **tables, holder=None)
 

@@ -199,7 +199,11 @@ async def _settle(system: ProxiedSystem, saga_id: str, letter: saga_pb2.DeadLett
     try:
         await system.operator.retry(letter.dead_letter_id)
     except grpc.aio.AioRpcError as error:
-        if refusal_of(error).reason != "NOTHING_TO_REPEAT":
+        reason = refusal_of(error).reason
+        if reason == "KEY_EXPIRED" and letter.direction == saga_pb2.DIRECTION_COMPENSATION:
+            # After a refused attempt, a compensation needs consent. This one finds only its own work, by key.
+            await system.operator.retry(letter.dead_letter_id, forced=True)
+        if reason != "NOTHING_TO_REPEAT":
             return  # not its reply yet, or closed meanwhile
         effects = system.journal.effects()
         happened = any((entry.saga_id, entry.step) == (saga_id, letter.step) for entry in effects)
