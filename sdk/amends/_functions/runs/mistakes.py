@@ -51,6 +51,9 @@ class Mistakes:
         self._pivot: AskedCall | None = None
         self._early_timeout: AskedWait | None = None
         self._owed_work: list[Branch] = []  # the tasks that this timeout must not stop
+        self._timeout_outcomes: set[int] = (
+            set()
+        )  # the numbers of its outcome, and of the calls that have led on from it
         self._is_reaction_recorded = False
         self._branches = branches
         self._history = history
@@ -189,6 +192,9 @@ class Mistakes:
             is_suspect = has_timed_out and step.is_early and not step.is_meant_to_race and self.is_past_pivot
             self._early_timeout = step if is_suspect else None
             self._owed_work = self._tasks_with_owed_work() if is_suspect else []
+            self._timeout_outcomes = {outcome.outcome_number}
+        elif step.seen_count in self._timeout_outcomes:
+            self._timeout_outcomes.add(outcome.outcome_number)
 
     def _tasks_with_owed_work(self) -> list[Branch]:
         calls = (step for step in self._asked.values() if isinstance(step, AskedCall))
@@ -204,6 +210,10 @@ class Mistakes:
         wait = self._early_timeout
         if wait is None:
             return
+
+        # Another outcome may cancel tasks for reasons of its own, as a failed step does in a `TaskGroup`.
+        if self._history.seen_count not in self._timeout_outcomes:
+            self._owed_work = [task for task in self._owed_work if not task.is_cancelled]
 
         stopped = (task.is_cancelled or (has_returned and self._branches.is_running(task)) for task in self._owed_work)
         if any(stopped):

@@ -83,6 +83,42 @@ async def test_timer_from_before_the_pivot_cancels_later_work_only_if_it_says_so
     assert await shop.fault(flow) == fault
 
 
+@on_virtual_time
+async def test_timer_that_cancels_later_work_after_a_step_of_its_own_is_a_fault(shop):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        timer = asyncio.create_task(saga.sleep("expiry", 2 * SECOND))
+        await saga.pivot("charge", shop.do("charge"))
+        work = asyncio.create_task(saga.retriable("ship", shop.do("ship", 4)))
+        await timer
+        await saga.retriable("apologize", shop.do("apologize", 1))
+        work.cancel()
+
+    assert await shop.fault(flow) == "interrupting-wait"
+
+
+@on_virtual_time
+async def test_timer_is_not_blamed_for_a_race_that_a_step_has_won(shop):
+    slow = shop.down_until(600, "slow")
+
+    async def book(saga, name, call):
+        async with saga.savepoint():
+            await saga.call(name, call)
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        pause = asyncio.create_task(saga.sleep("pause", SECOND))
+        await saga.pivot("charge", shop.do("charge"))
+        winner = asyncio.create_task(book(saga, "fast", shop.do("fast", 3)))
+        loser = asyncio.create_task(book(saga, "slow", slow))
+        await winner
+        loser.cancel()
+        await pause
+
+    assert await shop.fault(flow) is None
+    assert shop.log == ["charge", "fast"]
+
+
 @pytest.mark.parametrize("listener", ["past_pivot", "receive"])
 @on_virtual_time
 async def test_signal_stops_a_loop_of_payouts_if_its_wait_races_them(shop, listener):
