@@ -7,7 +7,8 @@ The oracle adds only these documented rules to asyncio:
 * The pivot waits for all running steps. A step that may pay waits until a cancelled `try_call` is cleaned up.
 * A savepoint that fails or is cancelled cancels its tasks, and is undone. No step begins until a cancelled one is.
 * A wait that is over ends before an unsent step is withdrawn.
-* No wait ends during the pivot. An *early* wait, which is one from before it, does not end during a later attempt.
+* No wait ends during the pivot. An *early* wait, which is one from before it, does not end during a later attempt,
+  unless it has timed out and the program asks for another step.
 """
 
 import asyncio
@@ -305,14 +306,7 @@ class PlainBackend:
         self._attempt_count += 1
         await self._clock.sleep(node.seconds)
         self._attempt_count -= 1
-        self._race_expired_waits()
         self._advance_soon()
-
-    def _race_expired_waits(self):
-        """After an outcome, a wait that has timed out no longer yields to the later steps."""
-        ending = next(self._endings(), None)
-        if ending is not None and ending.value is None:
-            ending.wait.is_early = False
 
     async def _enqueue(self, delay_s, name, value):
         await self._clock.sleep(delay_s)
@@ -330,9 +324,10 @@ class PlainBackend:
             return
 
         ending = next(self._endings(), None)
+        has_next_step = any(not (step.begun.is_set() or step.task.done()) for step in self._steps)
         if ending is None:
             self._begin_steps()
-        elif not (self._pivot and ending.wait.is_early):
+        elif not (self._pivot and ending.wait.is_early) or (has_next_step and ending.value is None):
             self._end(ending)
         elif not self._begin_steps() and not self._attempt_count:
             self._clock.margin_s += SUSPENSION_S
@@ -349,7 +344,6 @@ class PlainBackend:
     def _end(self, ending):
         self._queue.remove((ending.name, ending.value))
         ending.wait.outcome.set_result(ending.value)
-        self._race_expired_waits()
         owed = [step for step in self._steps if not (step.task.done() or step.is_cancelled)]
         is_owing = any(step.node.kind not in HARMLESS and step is not self._pivot for step in owed)
         if ending.name == "deadline" and self._pivot and is_owing and not ending.wait.node.past_pivot:

@@ -88,6 +88,10 @@ class Calls:
         self._unsent: deque[AskedCall] = deque()
 
     @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent)
+
+    @property
     def are_in_progress(self) -> bool:
         return bool(self._unsent or self._resumed or self.running)
 

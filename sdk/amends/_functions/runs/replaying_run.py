@@ -441,7 +441,7 @@ class Run:
 
         # A time limit must not wait behind the steps that it limits, unless its timeout would raise past the pivot.
         for step in waits.asked:
-            if step.continues_on_timeout and step.name == self.coordinator.delayed_wait:
+            if step.continues_on_timeout and step.name == self.coordinator.delayed_wait and self._calls.has_unsent:
                 step.race_later_steps()
 
         suspension = waits.suspension(self.history.seen_count)
