@@ -142,6 +142,7 @@ class Case(NamedTuple):
 
 
 PARKING = charging(retry=TWICE, on_unknown=OnUnknown.PARK)
+HAPPENED = resolve(saga_pb2.RESOLUTION_HAPPENED)
 DID_NOT_HAPPEN = resolve(saga_pb2.RESOLUTION_DID_NOT_HAPPEN)
 UNDONE_BY_HAND = resolve(saga_pb2.RESOLUTION_UNDONE_BY_HAND)
 ADDED = Codes(added_rejected=[grpc.StatusCode.ABORTED])
@@ -151,7 +152,10 @@ CASES = {
     "spent budget": Case(True, "OUTCOME_UNKNOWN", charging(retry=Retry(total_timeout=5 * SECOND)), Order("crash")),
     "no answer": Case(True, "OUTCOME_UNKNOWN", charging(retry=TWICE), Order("hang")),
     "at most once": Case(True, "OUTCOME_UNKNOWN", charging(at_most_once=True), Order("crash")),
-    "expired key": Case(True, "OUTCOME_UNKNOWN", charging(idempotency_window=20 * SECOND), Order("crash")),
+    # The compensation needs the expired key too, so it is parked.
+    "expired key": Case(
+        True, "OUTCOME_UNKNOWN", charging(idempotency_window=10 * SECOND), Order("crash"), operator=HAPPENED
+    ),
     "expired key, never run": Case(True, "", charging(idempotency_window=20 * SECOND), Order("try later")),
     "failing read": Case(True, "UNKNOWN", quoting, Order("crash")),
     "failing item": Case(True, "OUTCOME_UNKNOWN", fanning_out, Order("crash")),

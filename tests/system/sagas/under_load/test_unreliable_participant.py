@@ -79,11 +79,11 @@ def _undoable(saga: AnySaga, name: str, *, findable: bool, by_key: bool) -> None
     if findable:
         found = saga.step(name, DoFindable(name=name), timeout=ATTEMPT, retry=RETRY)
         found.looked_up_by(Find(name=name), timeout=ATTEMPT, retry=RETRY)
-        undo = Undo(name=name) if by_key else Undo(effect_id=found.response.effect_id)
+        undo = Undo(name=name) if by_key else Undo(name=name, effect_id=found.response.effect_id)
         found.compensated_by(undo, by_key=by_key, timeout=ATTEMPT, retry=RETRY)
     else:
         step = saga.step(name, Do(name=name), timeout=ATTEMPT, retry=RETRY)
-        undo = Undo(name=name) if by_key else Undo(effect_id=step.response.effect_id)
+        undo = Undo(name=name) if by_key else Undo(name=name, effect_id=step.response.effect_id)
         step.compensated_by(undo, by_key=by_key, timeout=ATTEMPT, retry=RETRY)
 
 
