@@ -56,14 +56,14 @@ def followed_by(
             f" after=({example},), or () for none"
         )
     for predecessor in given:
-        if not any(predecessor is known for known in steps):
+        if predecessor not in steps:
             raise DefinitionError(f"step {new.name!r}: after contains {predecessor!r}, which belongs to another saga")
-        if not any(predecessor is known for known in peers):
+        if predecessor not in peers:
             raise DefinitionError(
                 f"step {new.name!r} can't wait for {predecessor!r}: only one is an on_compensated step"
             )
 
-    return tuple(step for step in peers if any(step is predecessor for predecessor in given))
+    return tuple(step for step in peers if step in given)
 
 
 def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]) -> None:
@@ -76,7 +76,11 @@ def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]
 
     match new.kind:
         case StepKind.COMPENSATABLE:
-            _check_compensatable(new, points_of_no_return)
+            if points_of_no_return:
+                raise DefinitionError(
+                    f"step {new.name!r} can't follow {points_of_no_return[0].name!r}: nothing is compensated after the"
+                    " point of no return; add it earlier, or make it retriable()"
+                )
         case StepKind.READ_ONLY:
             if points_of_no_return and ancestors.isdisjoint(point.name for point in points_of_no_return):
                 raise DefinitionError(
@@ -85,25 +89,15 @@ def check_order(new: NewStep, steps: Sequence[AnyStep], after: Iterable[AnyStep]
                     " after=..."
                 )
         case StepKind.PIVOT:
-            _check_pivot(new, pivot, retriables)
+            if pivot is not None:
+                raise DefinitionError(f"step {new.name!r} can't be a pivot: {pivot.name!r} is already the pivot")
+            if retriables:
+                raise DefinitionError(
+                    f"the pivot {new.name!r} has to come before the retriable step {retriables[0].name!r}"
+                )
             _check_waits(new, forward_steps, ancestors)
         case StepKind.RETRIABLE:
             _check_retriable(new, pivot, forward_steps, ancestors)
-
-
-def _check_compensatable(new: NewStep, points_of_no_return: Sequence[AnyStep]) -> None:
-    if points_of_no_return:
-        raise DefinitionError(
-            f"step {new.name!r} can't follow {points_of_no_return[0].name!r}: nothing is compensated after the point of"
-            " no return; add it earlier, or make it retriable()"
-        )
-
-
-def _check_pivot(new: NewStep, pivot: AnyStep | None, retriables: Sequence[AnyStep]) -> None:
-    if pivot is not None:
-        raise DefinitionError(f"step {new.name!r} can't be a pivot: {pivot.name!r} is already the pivot")
-    if retriables:
-        raise DefinitionError(f"the pivot {new.name!r} has to come before the retriable step {retriables[0].name!r}")
 
 
 def _check_retriable(

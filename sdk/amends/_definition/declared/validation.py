@@ -135,14 +135,24 @@ def check_output(scope: Scope, steps: Sequence[AnyStep], template: Template, whe
 
 
 def _check_optional(steps: Sequence[AnyStep], template: Template, optional: set[str], where: str) -> None:
+    """Reject a required field that is filled from a step which may time out, or may not have run."""
     waits = {step.name for step in steps if step.continues_on_timeout}
-    for target, source in template.sources:
-        if source.step in waits and target in template.required:
+    required = [(target, source) for target, source in template.sources if target in template.required]
+    for target, source in required:
+        if source.step in waits:
             raise DefinitionError(
                 f"{where}: {target} is filled from {source}, but step {source.step!r} may time out: declare the"
                 f" field `| None`, or read it in a step with when=is_set({source})"
             )
-    template.check_optional(optional, where)
+    for target, source in required:
+        if source.step in optional:
+            if target.endswith("]"):
+                advice = "a list element cannot be left out"
+            else:
+                advice = "give the field a default, or declare it `| None`"
+            raise DefinitionError(
+                f"{where}: {target} is filled from {source}, but step {source.step!r} may not have run: {advice}"
+            )
 
 
 def _readable(steps: Sequence[AnyStep], new: NewStep, dependencies: Sequence[AnyStep]) -> Readable:

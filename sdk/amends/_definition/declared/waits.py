@@ -12,7 +12,7 @@ from amends._definition.references import STRING, Source, source_of
 from amends._payloads import message_class
 from amends._payloads.protos.descriptors import descriptor_of
 from amends._protocol.definitions.waits import DEFAULT_SAGA_TIMEOUT, Branches, answer_fields
-from amends._protocol.payloads.rules import OFFSET_DATETIME, field_rule
+from amends._protocol.payloads.rules import OFFSET_DATETIME
 from amends.errors import DefinitionError
 from amends.v1 import saga_definition_pb2 as pb
 
@@ -48,7 +48,7 @@ def sleep_form(duration: Any, until: object, where: str) -> tuple[pb.Step, list[
 
 
 def _time_source(source: Source, python_type: str, message: str, where: str) -> pb.TimeSource:
-    rule = field_rule(source.fields[-1]) if source.fields and source.shape == STRING else None
+    rule = source.rule if source.shape == STRING else None
     is_offset_datetime = message == "Timestamp" and rule is not None and rule.value.constraints == OFFSET_DATETIME
     has_right_type = is_offset_datetime or source.shape.text == f"message google.protobuf.{message}"
     if not has_right_type or not source.path:

@@ -8,7 +8,6 @@ from functools import partial, wraps
 from types import NoneType
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast
 
-from amends._definition.declared.definition import SagaSpec
 from amends._definition.declared.steps import Step
 from amends._definition.decorators.signatures import has_self
 from amends._definition.options import Retry
@@ -133,9 +132,6 @@ class SagaFunction(Saga[In, Out]):
             raise DefinitionError(
                 f"saga {self.name!r} is a function: add its steps inside {self.function.__name__}, with saga.call()"
             )
-
-    def _spec(self) -> SagaSpec:
-        return super()._spec()._replace(is_function=True)
 
     def _check_annotations(self, declared: list[inspect.Parameter], result: Any) -> None:
         # With two parameters, `self` may be a name for the running saga.

@@ -758,7 +758,10 @@ class RunningSaga(RunMembers):
             new_name = default_name(call.method)
             self._step_names.setdefault(new_name, self._step_names.setdefault(name, []))
             self._default_names.update((name, new_name))
-        _check_call(name, call, options, known)
+        _check_name(name)
+        _check_is_call(f"step {name!r}", call)
+        if unknown := options.keys() - known.__annotations__:
+            refuse_keywords(f"step {name!r}", unknown)
         return name, call
 
     def _numbered(self, name: str) -> str:
@@ -794,10 +797,3 @@ def _check_is_call(subject: str, call: object) -> None:
         f"{problem}. Calling a compensation or a plain function runs it outside any step: declare a step for that work"
         " with @service.step"
     )
-
-
-def _check_call(name: str, call: object, options: Mapping[str, object], known: type) -> None:
-    _check_name(name)
-    _check_is_call(f"step {name!r}", call)
-    if unknown := options.keys() - known.__annotations__:
-        refuse_keywords(f"step {name!r}", unknown)
