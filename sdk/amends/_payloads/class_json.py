@@ -20,6 +20,7 @@ from amends._payloads.json_checks import (
     check_floats,
     check_json,
     check_value,
+    fields_by_key,
 )
 from amends._payloads.public_json import inner_messages, map_keys
 from amends._payloads.time_zones import WrittenTime, attach_zone_names
@@ -100,7 +101,7 @@ def proto_json(value: Json, kind: Descriptor, path: str = "") -> Json:
     elif not form or shape is not dict:
         return value
 
-    fields = _by_key(kind)
+    fields = fields_by_key(kind)
     aliases = {alias: field.name for field in kind.fields for alias in (field_rule(field) or PayloadField()).aliases}
     named = {aliases.get(key, key): item for key, item in value.items()}
     if len(named) < len(value):
@@ -118,7 +119,7 @@ def mark_parsed(value: Json, message: Json) -> None:
         return
 
     marks = PayloadMarks()
-    fields = _by_key(message.DESCRIPTOR)
+    fields = fields_by_key(message.DESCRIPTOR)
     for key, item in value.items():
         if (field := fields.get(key)) is None:
             continue
@@ -222,7 +223,7 @@ def _union(value: Json, kind: Descriptor, path: str) -> Json:
     shape = value.__class__
     if shape is dict and len(value) == 1:
         [(key, item)] = value.items()
-        named = _by_key(kind).get(key)
+        named = fields_by_key(kind).get(key)
         if named is not None:
             converted = _as_member(item, named, path)
             if not isinstance(converted, InvalidFieldError):
@@ -281,7 +282,3 @@ def _check_member(value: Json, field: FieldDescriptor, path: str) -> None:
                 _check_member(value[keys.pop()], member, f"{path}.{member.name}")
             elif not (field_rule(member) or PayloadField()).default_kind:
                 raise InvalidFieldError(f"{path}.{member.name}", "the field is required")
-
-
-def _by_key(kind: Descriptor) -> dict[str, FieldDescriptor]:
-    return {field.name: field for field in kind.fields} | {field.json_name: field for field in kind.fields}

@@ -157,6 +157,11 @@ class FieldCodec:
         return self.rule.default_kind == PayloadField.DEFAULT_COMPUTED
 
     @property
+    def holds_secrets(self) -> bool:
+        """Whether the field is sensitive, or holds a class that has such a field."""
+        return self.declared.redacted or self.item.secret or (isinstance(self.item, Codec) and self.item.holds_secrets)
+
+    @property
     def constraint_digest(self) -> int:
         """Identifies this field with the constraints that only its constructor checks. It is 0 if there are none."""
         constraints = self.declared.python_constraints
@@ -312,6 +317,7 @@ class Codec:
         self.accepted: tuple[type, ...] = (dict if isinstance(kind, KeyedDict) else kind.cls,)
         self.needs_marks = kind.form != DATACLASS or any(field.rule.needs_marks for field in fields.values())
         self._keeps_order = isinstance(kind, KeyedDict)
+        self._inner_codecs: list[Codec] = [field.item for field in fields.values() if isinstance(field.item, Codec)]
         self._numbers = {name: field.number for name, field in fields.items()}
         self._marked_fields = {name for name, field in fields.items() if field.key or field.item.marks}
         self.changed_fields = [name for name, field in fields.items() if field.declared.validator == CHANGES]
@@ -319,8 +325,9 @@ class Codec:
     @cached_property
     def validates(self) -> bool:
         """Whether building a value, or a value inside it, may run a validator or change a field."""
-        inner = (field.item for field in self.fields.values() if isinstance(field.item, Codec))
-        return self.kind.has_hooks or self.kind.config is not None or any(codec.validates for codec in inner)
+        return (
+            self.kind.has_hooks or self.kind.config is not None or any(codec.validates for codec in self._inner_codecs)
+        )
 
     @cached_property
     def timestamps(self) -> frozenset[str]:
@@ -332,8 +339,7 @@ class Codec:
     @cached_property
     def completes(self) -> bool:
         """Whether building a value may add to its message, by a validator or by a timestamp."""
-        inner = (field.item for field in self.fields.values() if isinstance(field.item, Codec))
-        return self.validates or bool(self.timestamps) or any(codec.completes for codec in inner)
+        return self.validates or bool(self.timestamps) or any(codec.completes for codec in self._inner_codecs)
 
     def may_change(self, name: str) -> bool:
         """Whether a validator, at any depth, may change a field that is no timestamp."""
@@ -416,16 +422,12 @@ class Codec:
     @cached_property
     def holds_rows(self) -> bool:
         """Whether this class, or one inside it, is mapped by SQLAlchemy or may be the base of a SQLModel table."""
-        inner = (field.item for field in self.fields.values() if isinstance(field.item, Codec))
         is_row = hasattr(self.kind.cls, "__mapper__") or hasattr(self.kind.cls, "__sqlmodel_relationships__")
-        return is_row or any(codec.holds_rows for codec in inner)
+        return is_row or any(codec.holds_rows for codec in self._inner_codecs)
 
     @cached_property
     def holds_secrets(self) -> bool:
-        return any(
-            field.declared.redacted or field.item.secret or (isinstance(field.item, Codec) and field.item.holds_secrets)
-            for field in self.fields.values()
-        )
+        return any(field.holds_secrets for field in self.fields.values())
 
     @cached_property
     def _sensitive_fields(self) -> frozenset[str]:

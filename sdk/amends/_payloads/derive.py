@@ -447,13 +447,12 @@ def _describe_default(codec: Codec, field: FieldCodec) -> None:
     except Exception:  # noqa: BLE001 - a factory may raise anything, and a default need not have its field's type
         return
 
-    is_secret = declared.redacted or field.item.secret or (isinstance(field.item, Codec) and field.item.holds_secrets)
     if marks.values:
         add_marks(message, PayloadMarks(values=marks.values))
     if marks.null_fields or marks.empty_fields:
         # None and an empty collection are encoded as marks alone, so there is no value to store.
         rule.default_kind = PayloadField.DEFAULT_NULL if marks.null_fields else PayloadField.DEFAULT_EMPTY
-    elif not (is_secret and default):
+    elif not (field.holds_secrets and default):
         rule.default_kind = rule.DEFAULT_VALUE
         rule.default_value = message.SerializeToString(deterministic=True)
 

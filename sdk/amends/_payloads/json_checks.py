@@ -147,9 +147,14 @@ def _check_time(text: str, kind: Descriptor, path: str) -> str:
     raise _unexpected(expected, text, path)
 
 
+def fields_by_key(kind: Descriptor) -> dict[str, FieldDescriptor]:
+    """Return a message's fields by both keys that JSON may use: the name and the JSON name."""
+    return {field.name: field for field in kind.fields} | {field.json_name: field for field in kind.fields}
+
+
 def _check_fields(value: Json, kind: Descriptor, pool: DescriptorPool, parent: str) -> Json:
     fields = {f"[{extension.full_name}]": extension for extension in kind.file.pool.FindAllExtensions(kind)}
-    fields |= {field.name: field for field in kind.fields} | {field.json_name: field for field in kind.fields}
+    fields |= fields_by_key(kind)
     seen: dict[int, str] = {}
     checked: dict[str, Json] = {}
     for key, item in value.items():

@@ -94,11 +94,10 @@ class _Pydantic(PayloadClass):
                 return f"invalid {self.cls.__name__}: {without_values(error)}"
             return super().describe(error)
 
-        fields = {name: field for field in self.fields for name in (field.name, *field.aliases)}
         problems: list[str] = []
         for detail in error.errors():
             location = detail["loc"]
-            field = fields.get(str(location[0])) if location else None
+            field = self._field_of(detail)
             if field is None:
                 is_hidden = self._validates_any(sensitive)
                 place = f".{location[0]}" if location and not is_hidden else ""
@@ -118,16 +117,21 @@ class _Pydantic(PayloadClass):
         if not isinstance(error, pydantic.ValidationError):
             return added.object_validator
 
-        field_names = {name: field.name for field in self.fields for name in (field.name, *field.aliases)}
         for detail in error.errors():
-            location = detail["loc"]
-            name = field_names.get(str(location[0])) if location else None
+            field = self._field_of(detail)
+            name = None if field is None else field.name
             is_constraint = not _DECLARED_CONTEXT.isdisjoint(detail.get("ctx", ()))
             if name in added.validated or (is_constraint and name in added.constrained):
                 return True
             if name is None and added.object_validator:
                 return True
         return False
+
+    def _field_of(self, detail: ErrorDetails) -> Declared | None:
+        """Return the field that a validation error names, by its name or by an alias."""
+        fields = {name: field for field in self.fields for name in (field.name, *field.aliases)}
+        location = detail["loc"]
+        return fields.get(str(location[0])) if location else None
 
     def _add_validators(self) -> None:
         decorators = getattr(self.cls, "__pydantic_decorators__")  # noqa: B009 - `type` does not declare it

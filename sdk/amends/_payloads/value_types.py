@@ -11,7 +11,7 @@ from enum import Enum, Flag
 from functools import partial
 from numbers import Real
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NewType, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Literal, NewType, get_args, get_origin
 from uuid import UUID
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
@@ -241,27 +241,15 @@ _WITH_OFFSET = ValueType(
 ATTRIBUTES_LIMIT_BYTES = 512
 
 
-class _AttributeType(NamedTuple):
-    """A class whose objects `attributes_text` stores, and the function that reads their text."""
-
-    kind: type
-    parse: Callable[[str], object]
-
-
-def _parse_none(_: str) -> None:
-    return None
-
-
-def _parse_bool(text: str) -> bool:
-    return text == "True"
-
-
-_ATTRIBUTE_TYPES = {
-    "NoneType": _AttributeType(NoneType, _parse_none),
-    "bool": _AttributeType(bool, _parse_bool),
-    **{kind.__name__: _AttributeType(kind, kind) for kind in (str, int, float, Decimal, UUID)},
-    **{kind.__name__: _AttributeType(kind, kind.fromisoformat) for kind in (date, datetime)},
+_ATTRIBUTE_PARSERS: dict[type, Callable[[str], object]] = {
+    NoneType: lambda _: None,
+    bool: lambda text: text == "True",
+    date: date.fromisoformat,
+    datetime: datetime.fromisoformat,
+    **{kind: kind for kind in (str, int, float, Decimal, UUID)},
 }
+"""The classes whose objects `attributes_text` stores, each with the function that reads their text."""
+_PARSERS_BY_NAME = {kind.__name__: parse for kind, parse in _ATTRIBUTE_PARSERS.items()}
 
 SUPPORTED = (
     f"{', '.join(kind.__name__ for kind in BUILTIN)}, Any for JSON, an Enum, a Literal, a dataclass, a TypedDict, "
@@ -292,10 +280,8 @@ def value_type(hint: Any, *, enum_values: bool = False) -> ValueType | None:
 
 def attributes_text(attributes: Mapping[str, object]) -> str:
     """Store the attributes that are not fields, or return "" unless all of them are small and plain."""
-    for attribute in attributes.values():
-        known = _ATTRIBUTE_TYPES.get(type(attribute).__name__)
-        if known is None or known.kind is not type(attribute):
-            return ""
+    if any(type(value) not in _ATTRIBUTE_PARSERS for value in attributes.values()):
+        return ""
     text = json.dumps({name: (type(value).__name__, str(value)) for name, value in attributes.items()})
     return text if len(text) <= ATTRIBUTES_LIMIT_BYTES else ""
 
@@ -312,7 +298,7 @@ def attributes_in(marks: PayloadMarks) -> dict[str, object]:
         return {}
     zones = field_marks(marks, OWN)
     stored = json.loads(marks.attributes)
-    attributes = {name: _ATTRIBUTE_TYPES[type_name].parse(value) for name, (type_name, value) in stored.items()}
+    attributes = {name: _PARSERS_BY_NAME[type_name](value) for name, (type_name, value) in stored.items()}
     return {name: in_zone(value, zones[name]) if name in zones else value for name, value in attributes.items()}
 
 

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, cast
 
 from google.protobuf import descriptor_pb2
-from google.protobuf.descriptor_pb2 import MethodDescriptorProto, ServiceDescriptorProto
+from google.protobuf.descriptor_pb2 import ServiceDescriptorProto
 from google.protobuf.descriptor_pool import Default, DescriptorPool
 
 from amends.errors import DefinitionError
@@ -117,9 +117,10 @@ def unknown_methods(service: ServiceDescriptorProto, full_name: str) -> Iterator
     """
     known = [method.name for method in service.method]
     for method in service.method:
-        for field, named in _named_methods(method):
+        options = method.options.Extensions[annotations_pb2.step]
+        for field, named in (("compensation", options.compensation), ("lookup", options.lookup)):
             local_name = named.removeprefix(f"{full_name}/")
-            if "/" in local_name or local_name in known:
+            if not named or "/" in local_name or local_name in known:
                 continue
 
             near = get_close_matches(local_name, known, n=1)
@@ -128,12 +129,3 @@ def unknown_methods(service: ServiceDescriptorProto, full_name: str) -> Iterator
                 f"{full_name}/{method.name}: the annotation (amends.v1.step) says {field}: {named!r}, "
                 f"but the service has no such method; {advice}"
             )
-
-
-def _named_methods(method: MethodDescriptorProto) -> Iterator[tuple[str, str]]:
-    """Yield each field of a method's annotation that names another method, with that name."""
-    if method.options.HasExtension(annotations_pb2.step):
-        options = method.options.Extensions[annotations_pb2.step]
-        for field, named in (("compensation", options.compensation), ("lookup", options.lookup)):
-            if named:
-                yield field, named

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from google.protobuf import descriptor_pool, message_factory, text_format
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 
-from amends._payloads.protos.descriptors import descriptor_set
+from amends._payloads.protos.descriptors import descriptor_set, new_pool, step_options
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, code_changes_pb2
 
@@ -115,9 +115,7 @@ def register_service(file: FileDescriptorProto, what: str) -> DerivedService:
 
 @cache
 def _in_own_pool(content: bytes, moved: FileDescriptor) -> FileDescriptor:
-    pool = descriptor_pool.DescriptorPool()
-    for dependency in descriptor_set(moved.dependencies).file:
-        pool.AddSerializedFile(dependency.SerializeToString())
+    pool = new_pool(descriptor_set(moved.dependencies))
     return pool.AddSerializedFile(content)
 
 
@@ -129,8 +127,8 @@ def method_messages(name: str) -> tuple[type[Message], type[Message]]:
 
 def heartbeat_s(method: MethodDescriptor | str) -> float:
     """Return the heartbeat in a method's annotation, or 0. An unknown "package.Service/Method" raises `KeyError`."""
-    options = (_method_named(method) if isinstance(method, str) else method).GetOptions()
-    return float(options.Extensions[annotations_pb2.step].heartbeat.ToMicroseconds() / 1e6)
+    options = step_options(_method_named(method) if isinstance(method, str) else method)
+    return options.heartbeat.ToMicroseconds() / 1e6
 
 
 def method_aliases(name: str) -> list[str]:
