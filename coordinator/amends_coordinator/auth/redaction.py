@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from threading import Lock
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 from cachetools import LRUCache, cached
 from google.protobuf.descriptor import FieldDescriptor
@@ -16,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from amends_coordinator.definitions.errors import DescriptorError
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
-from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types, set_digest
+from amends_coordinator.definitions.protobuf.descriptors import set_digest
 from amends_coordinator.definitions.protobuf.fields import field_values
 from amends_coordinator.definitions.protobuf.schema import Schema
 
@@ -28,20 +27,17 @@ MASK = "[REDACTED]"
 MAX_DEPTH = 100  # protobuf's own limit restarts inside each `Any`
 _ANY = "google.protobuf.Any"
 
-_types: WeakKeyDictionary[Schema, dict[str, tuple[type[Message], bool]]] = WeakKeyDictionary()
-"""Each type's class, and whether it can hold a sensitive field. Most cannot, and their fields are not visited."""
-
 
 def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> bytes:
     """Return a masked copy of a serialized message."""
     try:
-        kind, sensitive = _class_of(type_name, schema)
+        kind, sensitive = schema.inspect(type_name, _may_be_sensitive)
         message = kind.FromString(value)
     except (DecodeError, DescriptorError):
         return b""
 
     message.DiscardUnknownFields()
-    if sensitive:
+    if sensitive:  # Most types cannot hold a sensitive field, and their fields are not visited.
         redact(message, schema, depth)
 
     # `serialize_large` returns the same bytes with one copy in memory, where the protobuf encoder makes three.
@@ -53,7 +49,7 @@ def redacted(type_name: str, value: bytes, schema: Schema, depth: int = 0) -> by
 def may_be_masked(type_name: str, schema: Schema) -> bool:
     """Whether a message of this type can hold a sensitive field. One of an unknown type can."""
     try:
-        _, sensitive = _class_of(type_name, schema)
+        _, sensitive = schema.inspect(type_name, _may_be_sensitive)
     except DescriptorError:
         return True
     return sensitive
@@ -68,14 +64,6 @@ def may_mask_any(files: FileDescriptorSet, *type_names: str) -> bool:
     """Like `may_be_masked`, for types without a schema. Building one takes longer than the rest of a list's item."""
     schema = Schema(files)
     return any(may_be_masked(name, schema) for name in type_names)
-
-
-def _class_of(type_name: str, schema: Schema) -> tuple[type[Message], bool]:
-    known = _types.setdefault(schema, {})
-    if type_name not in known:
-        descriptor = schema.message(type_name)
-        known[type_name] = (message_class(descriptor), any(map(_may_be_sensitive, reachable_types(descriptor))))
-    return known[type_name]
 
 
 def redact(message: Any, schema: Schema, depth: int = 0) -> None:  # Any: the class is built at run time

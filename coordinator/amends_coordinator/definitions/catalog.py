@@ -7,7 +7,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from amends_coordinator.core.model.added_steps import CLIENT_PREFIX, TEMPLATE_NAME
+from amends_coordinator.core.model.added_steps import CLIENT_PREFIX, TEMPLATE_NAME, FunctionPlan, GrowingPlan
 from amends_coordinator.definitions.added_steps import GrowingDefinition
 from amends_coordinator.definitions.compiled import (
     DEFAULT_LEDGER_NAME,
@@ -94,10 +94,15 @@ class Catalog:
     def _compile(self, stored: StoredDefinition) -> CompiledDefinition:
         schema = self._schema(parse_definition(stored).descriptors)
         definition = compile_definition(stored, ledger_name=self._ledger_name, schema=schema)
+        plan = definition.plan
+
         if stored.name.startswith(CLIENT_PREFIX) and stored.name != TEMPLATE_NAME:
-            return GrowingDefinition(stored, schema, ledger_name=self._ledger_name, compile_template=self.compiled)
-        if definition.plan.is_function:
-            return FunctionDefinition(definition, self.compiled)
+            growing = GrowingPlan(
+                plan.name, plan.version, (), plan.timeout_us, plan.failure_policy, on_dead_letter=plan.on_dead_letter
+            )
+            return GrowingDefinition(definition, growing, self.compiled)
+        if plan.is_function:
+            return FunctionDefinition(definition, FunctionPlan.of(plan), self.compiled)
         return definition
 
     def _schema(self, descriptors: FileDescriptorSet) -> Schema:

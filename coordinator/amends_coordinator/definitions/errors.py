@@ -6,7 +6,7 @@ import difflib
 import re
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from amends._protocol.payloads.rules import MAX_MESSAGE_DEPTH
 
@@ -124,12 +124,21 @@ class DefinitionWarning(Violation):
     description: WarningText
 
 
-class InvalidDefinitionError(DefinitionError):
-    """A definition is invalid. Correct the listed violations and register it again."""
+class ViolationsError(Exception):
+    """Base class of the errors that list the invalid fields of a message."""
 
     def __init__(self, faults: tuple[Violation, ...]) -> None:
         super().__init__("; ".join(f"{fault.path}: {fault.description}" for fault in faults))
         self.faults = faults
+
+    @classmethod
+    def at(cls, path: str, description: str) -> Self:
+        """Return an error about one field."""
+        return cls((Violation(path, description),))
+
+
+class InvalidDefinitionError(DefinitionError, ViolationsError):
+    """A definition is invalid. Correct the listed violations and register it again."""
 
 
 class ViolationList:
@@ -175,8 +184,6 @@ PLACE = re.compile(r"(?P<part>[a-z_]*)(?:\[(?P<index>[0-9]+)\])?")
 
 
 def _place(fault: Violation) -> tuple[int, int]:
-    match = PLACE.match(fault.path)
-    part = match["part"] if match else ""
-    index = int(match["index"] or 0) if match else 0
+    part, index = PLACE.findall(fault.path)[0]  # The pattern matches at the start of any path.
     rank = PARTS.index(part) if part in PARTS else len(PARTS)
-    return rank, index
+    return rank, int(index or 0)

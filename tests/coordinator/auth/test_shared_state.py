@@ -16,6 +16,7 @@ from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES, Schema
 from amends_coordinator.definitions.validation.registration import resolve
 from amends_coordinator.ledger.factory import upgrade
 from tests.support.definitions.protos import compile_protos
+from tests.support.definitions.samples import participants
 from tests.support.teams import (
     B_PROTO,
     COMMON,
@@ -63,7 +64,7 @@ def test_copy_at_another_participant_changes_no_definition(edit):
 def test_definition_that_calls_both_teams_takes_each_package_from_its_owner(edit):
     resolved = resolve(both_teams(), announced=[source("a", a_files(edit), STORE), source("b", b_files(), PAY)])
     files = {file.name: file for file in resolved.descriptors.file}
-    own = {file.name: file for file in resolve(b_definition(), announced=[b_files()]).descriptors.file}
+    own = {file.name: file for file in resolve(b_definition(), announced=participants(b_files())).descriptors.file}
     assert files["b.proto"] == own["b.proto"]
     assert resolved.steps[1].compensation.method == f"{PAY}/Refund"
     assert Schema(resolved.descriptors).message("common.Money").fields_by_name["pin"].GetOptions().debug_redact

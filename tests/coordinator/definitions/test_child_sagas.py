@@ -31,6 +31,7 @@ from tests.support.definitions.samples import (
     compiled,
     definition,
     intent,
+    participants,
     registered,
     saga,
     stored,
@@ -63,7 +64,7 @@ def fan_out(concurrency: int) -> str:
 
 def faults(written: pb.SagaDefinition, **options) -> dict[str, str]:
     with pytest.raises(InvalidDefinitionError) as caught:
-        resolve(written, announced=[ANNOUNCED], **options)
+        resolve(written, announced=participants(ANNOUNCED), **options)
     return {fault.path: fault.description for fault in caught.value.faults}
 
 
@@ -263,7 +264,9 @@ def test_a_child_that_many_steps_call_is_resolved_once(monkeypatch: pytest.Monke
         for each in written.steps:
             each.action.saga.CopyFrom(child)
     monkeypatch.setattr(registration, "version_of", version_of := Mock(wraps=registration.version_of))
-    resolve(written, announced=[ANNOUNCED], registered={("other", ""): written})  # `registered` bypasses the cache
+    resolve(
+        written, announced=participants(ANNOUNCED), registered={("other", ""): written}
+    )  # `registered` bypasses the cache
     assert version_of.call_count == 5
 
 
@@ -293,7 +296,7 @@ def test_on_dead_letter_is_the_only_step_of_a_derived_saga() -> None:
 def test_a_client_driven_saga_has_on_dead_letter() -> None:
     header = empty_definition("n" * 64)
     header.MergeFrom(definition(HANDLER))
-    plan = Catalog().plan(stored(resolve_header(header, [ANNOUNCED])))
+    plan = Catalog().plan(stored(resolve_header(header, participants(ANNOUNCED))))
     assert plan.on_dead_letter.name == f"dead-letter::client:{'n' * 64}"
 
 

@@ -10,7 +10,7 @@ from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.states import StepKind
 from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
-from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition, registered, stored
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition, participants, registered, stored
 
 pytestmark = pytest.mark.unit
 
@@ -129,7 +129,7 @@ def test_rejectable_steps_precede_the_point_of_no_return(data: st.DataObject) ->
             one.after_none = not one.after
 
     try:
-        resolved = resolve(written, announced=[ANNOUNCED])
+        resolved = resolve(written, announced=participants(ANNOUNCED))
     except InvalidDefinitionError:
         return
 

@@ -15,7 +15,7 @@ from amends_coordinator.definitions.protobuf.compatibility import conflicts, par
 from amends_coordinator.definitions.protobuf.descriptors import file_digest, is_readable, services_of
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
-from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, definition, participants
 
 if TYPE_CHECKING:
     pass
@@ -108,7 +108,7 @@ def test_invalid_utf8_is_rejected() -> None:
         written = definition()
         written.descriptors.CopyFrom(files)
         with pytest.raises(InvalidDefinitionError) as caught:
-            resolve(written, announced=[files])
+            resolve(written, announced=participants(files))
 
         assert Violation("descriptors.file[0]", "the file contains invalid UTF-8; regenerate it with protoc") in (
             caught.value.faults

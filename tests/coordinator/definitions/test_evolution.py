@@ -9,7 +9,7 @@ from amends.cli.commands.definition_files import described_types, read_definitio
 from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
 from amends_coordinator.definitions.validation.registration import resolve
 from tests.support.definitions.protos import compile_protos, load_strictly
-from tests.support.definitions.samples import definition
+from tests.support.definitions.samples import definition, participants
 
 pytestmark = pytest.mark.unit
 
@@ -68,8 +68,8 @@ BLUE = """steps { name: "b" kind: STEP_KIND_RETRIABLE
 
 def test_definition_spans_teams_with_same_file_names(tmp_path):
     sets = [team("red"), team("blue", "string currency = 2;")]
-    resolved = resolve(definition(RED + BLUE), announced=sets)
-    assert resolved == resolve(resolved) == resolve(definition(RED + BLUE), announced=sets[::-1])
+    resolved = resolve(definition(RED + BLUE), announced=participants(*sets))
+    assert resolved == resolve(resolved) == resolve(definition(RED + BLUE), announced=participants(*sets[::-1]))
     assert "currency" in load_strictly(resolved.descriptors.file).FindMessageTypeByName("Money").fields_by_name
     paths = [tmp_path / "red.pb", tmp_path / "blue.pb"]
     for path, files in zip(paths, sets, strict=True):
@@ -80,12 +80,12 @@ def test_definition_spans_teams_with_same_file_names(tmp_path):
 
 
 def test_unused_participant_does_not_change_the_version():
-    alone = resolve(definition(RED), announced=[team("red")])
-    assert resolve(definition(RED), announced=[team("blue", "string currency = 2;"), team("red")]) == alone
+    alone = resolve(definition(RED), announced=participants(team("red")))
+    assert resolve(definition(RED), announced=participants(team("blue", "string currency = 2;"), team("red"))) == alone
 
 
 def test_json_definition_may_carry_custom_options(tmp_path):
-    resolved = resolve(definition(RED), announced=[team("red")])
+    resolved = resolve(definition(RED), announced=participants(team("red")))
     data = MessageToDict(resolved)
     options = {"[google.api.http]": {"post": "/v1/do"}, "[acme.owner]": "red", "[amends.v1.step]": {"timeout": "2s"}}
     data["descriptors"]["file"][-1]["service"][0]["method"][0]["options"] = options

@@ -17,8 +17,9 @@ from hypothesis import strategies as st
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.definitions.compiled import compile_definition
 from amends_coordinator.definitions.explain import explain
+from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.validation.registration import InvalidDefinitionError, resolve
-from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition, stored
+from tests.support.definitions.samples import ANNOUNCED, PACKAGE, SERVICE, TRIP, definition, participants, stored
 
 pytestmark = pytest.mark.unit
 
@@ -47,7 +48,7 @@ def read_only(name: str, request: str) -> str:
 def test_every_violation_is_reported_at_once(file: Path) -> None:
     text = file.read_text("utf-8")
     with pytest.raises(InvalidDefinitionError) as caught:
-        resolve(definition(text), announced=[ANNOUNCED])
+        resolve(definition(text), announced=participants(ANNOUNCED))
     found = [f"#! {fault.path}: {fault.description}" for fault in caught.value.faults]
     if "AMENDS_REWRITE_SNAPSHOTS" in os.environ:
         written = [line for line in text.rstrip().splitlines() if not line.startswith("#! ")]
@@ -59,7 +60,7 @@ def test_every_violation_is_reported_at_once(file: Path) -> None:
 def test_sixty_five_steps_are_too_many() -> None:
     steps = "".join(read_only(f"s{index}", "") for index in range(65))
     with pytest.raises(InvalidDefinitionError) as caught:
-        resolve(definition(HEAD + steps), announced=[ANNOUNCED])
+        resolve(definition(HEAD + steps), announced=participants(ANNOUNCED))
     assert [(fault.path, fault.description) for fault in caught.value.faults] == [
         ("steps", "a saga must have 1 to 64 steps, got 65")
     ]
@@ -70,7 +71,7 @@ def test_unknown_fields_are_rejected() -> None:
     written.steps[0].MergeFromString(b"\xfa\x3e\x03abc")
     written.steps[1].action.request.bindings[0].MergeFromString(b"\xfa\x3e\x03abc")
     with pytest.raises(InvalidDefinitionError) as caught:
-        resolve(written, announced=[ANNOUNCED])
+        resolve(written, announced=participants(ANNOUNCED))
     reason = "unknown field number 1007; leave it out, or use a newer coordinator"
     assert [(fault.path, fault.description) for fault in caught.value.faults] == [
         ("steps[0]", reason),
@@ -83,10 +84,26 @@ def test_very_long_path_is_truncated() -> None:
     path = "trip" + ".trip" * 10_000
     with pytest.raises(InvalidDefinitionError) as caught:
         resolve(
-            definition(HEAD + read_only("a", f'bindings {{ target: "{path}" input: "guest" }}')), announced=[ANNOUNCED]
+            definition(HEAD + read_only("a", f'bindings {{ target: "{path}" input: "guest" }}')),
+            announced=participants(ANNOUNCED),
         )
     assert "has more than 32 names" in caught.value.faults[0].description
     assert len(caught.value.faults[0].description) < 300
+
+
+def test_condition_on_a_step_without_a_name_reports_that_name() -> None:
+    """The condition names the step "", whose response must not be taken for the input."""
+    hold = f'kind: STEP_KIND_READ_ONLY action {{ method: "{SERVICE}/Hold" }}'
+    field = Schema(ANNOUNCED).method(f"{SERVICE}/Hold").output_type.fields[0].name
+    when = f'when {{ step_response {{ path: "{field}" }} present: true }}'
+    head = 'name: "trip" input_type: "google.protobuf.Empty"'
+
+    with pytest.raises(InvalidDefinitionError) as caught:
+        resolve(
+            definition(f'{head} steps {{ {hold} }} steps {{ name: "b" {hold} {when} }}'),
+            announced=participants(ANNOUNCED),
+        )
+    assert [fault.path for fault in caught.value.faults] == ["steps[0].name"]
 
 
 @pytest.mark.slow
@@ -94,7 +111,7 @@ def test_validation_stops_after_200_violations() -> None:
     """Covers L2."""
     misspelt = " ".join(f'bindings {{ target: "gest{index}" input: "guset" }}' for index in range(10_000))
     with pytest.raises(InvalidDefinitionError) as caught:
-        resolve(definition(HEAD + read_only("a", misspelt)), announced=[ANNOUNCED])
+        resolve(definition(HEAD + read_only("a", misspelt)), announced=participants(ANNOUNCED))
     first, *rest = caught.value.faults
     assert first.path == ""
     assert first.description == "the definition has more than 200 errors; correct these first"
@@ -120,7 +137,7 @@ def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> N
         reject()
 
     try:
-        resolved = resolve(damaged, announced=[ANNOUNCED])
+        resolved = resolve(damaged, announced=participants(ANNOUNCED))
     except InvalidDefinitionError as caught:
         faults = caught.faults
     else:

@@ -19,6 +19,7 @@ from tests.support.definitions.samples import (
     bindings,
     compiled,
     definition,
+    participants,
     registered,
 )
 
@@ -150,7 +151,7 @@ def test_resolving_is_idempotent() -> None:
 
 def test_the_argument_is_not_changed() -> None:
     written = definition()
-    resolve(written, announced=[ANNOUNCED])
+    resolve(written, announced=participants(ANNOUNCED))
     assert written == definition()
 
 
@@ -219,7 +220,7 @@ def test_another_type_is_another_version() -> None:
     newer.CopyFrom(ANNOUNCED)
     money = next(file for file in newer.file if file.name.endswith("money.proto"))
     money.message_type[0].field.add(name="exponent", number=9, type=5, label=1)
-    assert resolve(definition(), announced=[newer]).version != registered(definition()).version
+    assert resolve(definition(), announced=participants(newer)).version != registered(definition()).version
 
 
 def test_only_the_needed_files_are_kept() -> None:
@@ -265,7 +266,7 @@ def test_invalid_descriptors_are_reported() -> None:
 
 
 def test_caller_cannot_change_a_cached_result() -> None:
-    first = resolve(definition(), announced=[ANNOUNCED])
+    first = resolve(definition(), announced=participants(ANNOUNCED))
     expected = first.SerializeToString(deterministic=True)
     first.ClearField("steps")
-    assert resolve(definition(), announced=[ANNOUNCED]).SerializeToString(deterministic=True) == expected
+    assert resolve(definition(), announced=participants(ANNOUNCED)).SerializeToString(deterministic=True) == expected

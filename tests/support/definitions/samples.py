@@ -13,6 +13,8 @@ from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
 from amends_coordinator.core.model.states import Direction, IntentState
 from amends_coordinator.definitions.compiled import CompiledDefinition, compile_definition
+from amends_coordinator.definitions.protobuf.descriptors import readable_files, services_of
+from amends_coordinator.definitions.protobuf.participant_types import TypeSource
 from amends_coordinator.definitions.validation.registration import resolve
 from definitions_test.v1 import lodging_pb2
 
@@ -83,9 +85,14 @@ def definition(text: str = TRIP) -> pb.SagaDefinition:
     return text_format.Parse(text, pb.SagaDefinition())
 
 
+def participants(*sets: FileDescriptorSet) -> list[TypeSource]:
+    """Return one participant for each descriptor set, which serves all the services in that set."""
+    return [TypeSource(str(index), files, services_of(readable_files(files))) for index, files in enumerate(sets)]
+
+
 def registered(written: pb.SagaDefinition) -> pb.SagaDefinition:
     """Resolve a definition as registration does, using the sample descriptors."""
-    return resolve(written, announced=[ANNOUNCED])
+    return resolve(written, announced=participants(ANNOUNCED))
 
 
 def stored(resolved: pb.SagaDefinition) -> StoredDefinition:

@@ -6,6 +6,7 @@ The stored input never changes, so all calls of a step go to the same participan
 from __future__ import annotations
 
 import re
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
@@ -83,10 +84,7 @@ class ChosenParticipants:
 
 
 def _named(saga_input: Message, path: str, fields: Sequence[FieldDescriptor]) -> str:
-    value: object = saga_input
-    for field in fields:
-        value = getattr(value, field.name)
-    name = str(value)
+    name = str(attrgetter(path)(saga_input))
     if not PARTICIPANT_NAME.fullmatch(name):
         is_redacted = any(field.GetOptions().debug_redact for field in fields)
         shown = "" if is_redacted else f" {quote(name)}"

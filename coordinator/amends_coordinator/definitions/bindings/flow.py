@@ -171,9 +171,10 @@ class FlowReaders:
     def check_item_counts(self, given: Message) -> None:
         """Raise `PayloadError` if a list in a saga's input is too long for its fan-out."""
         for name, for_each in self.fan_outs.items():
-            read = _getter(find_path(self._type(""), for_each.input))
             if not for_each.input:
                 continue
+
+            read = _getter(find_path(self._type(""), for_each.input))
             count = len(read(given))
             if count > MAX_ITEMS:
                 problem = f"the list has {count} items, and step {name} takes at most {MAX_ITEMS}; split the work"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from google.protobuf.message import Message
 
 from amends._protocol.payloads.reading import is_python_field, read_path
+from amends._protocol.payloads.rules import value_field
 from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:
@@ -147,8 +148,7 @@ def _list_putter(name: str) -> Write:
 
 def _map_putter(field: FieldDescriptor) -> Write:
     name = field.name
-    entry = field.message_type
-    holds_messages = entry is not None and entry.fields_by_name["value"].message_type is not None
+    holds_messages = value_field(field).message_type is not None
 
     def put(built: Message, value: Value) -> None:
         built.ClearField(name)

@@ -24,6 +24,7 @@ from amends.v1.annotations_pb2 import PayloadField, PayloadValue
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.bindings.zones_and_orders import copies_value_marks, source_marks, write_value_marks
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import rule_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -41,21 +42,19 @@ def is_python_target(target: Target) -> bool:
 
 def takes_json(target: Target) -> bool:
     """Return whether a binding fills one JSON value, which also accepts a string, a number or a bool."""
-    rule = field_rule(target.fields[-1])
     is_single = target.shape.form == "single" and target.shape.name == "google.protobuf.Value"
-    return is_single and rule is not None and rule.value.format == PayloadValue.FORMAT_JSON
+    return is_single and rule_of(target.fields[-1]).value.format == PayloadValue.FORMAT_JSON
 
 
 def takes_none(target: Target) -> bool:
     """Return whether a Python target accepts None."""
     last = target.segments[_depth(target) - 1]
-    rule = field_rule(last.field)
-    return takes_json(target) or (last.key is None and rule is not None and rule.nullable)
+    return takes_json(target) or (last.key is None and rule_of(last.field).nullable)
 
 
 def may_be_none(source: Sequence[FieldDescriptor], target: Target) -> bool:
     """Return whether a source can give a Python target None. An unset protobuf parent still has empty lists."""
-    nullable = any(rule.nullable for field in source if (rule := field_rule(field)))
+    nullable = any(rule_of(field).nullable for field in source)
     unset = any(field.has_presence and field_rule(field) is None for field in source)
     return nullable or (unset and target.shape.form == "single" and not source[-1].has_default_value)
 
@@ -148,7 +147,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
     described = literals.DESCRIPTOR.fields
     fields += ((literals, field) for field in described if field.name in cleared and marks_are_implied)
     for holder, field in fields:
-        rule = field_rule(field) or PayloadField()
+        rule = rule_of(field)
         if rule.nullable:
             add_marks(holder, PayloadMarks(null_fields=[field.number]))
         elif field.is_repeated:
@@ -160,7 +159,7 @@ def mark_literals(literals: Any, template: pb.MessageTemplate, targets: Iterable
 def mark_default(target: Target, built: Message) -> None:
     """Record that a field kept its default because its step did not run. Pydantic does not validate a default."""
     last = target.segments[-1]
-    rule = field_rule(last.field) or PayloadField()
+    rule = rule_of(last.field)
     if rule.default_kind == PayloadField.DEFAULT_VALUE and not (rule.nullable or last.field.is_repeated):
         add_marks(target.holder(built), PayloadMarks(default_fields=[last.field.number]))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from amends._protocol.definitions.step_forms import time_source
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding
@@ -13,29 +13,27 @@ if TYPE_CHECKING:
     from amends.v1 import saga_definition_pb2 as pb
 
 
-class _Read(NamedTuple):
-    step: str
-    path: str
+def response_sources(definition: pb.SagaDefinition) -> Iterator[pb.StepField]:
+    """Yield what the bindings, `when`, `for_each` and sleeps take from responses. Other sources yield an empty step."""
+    templates = [definition.output]
+    for step in (*definition.steps, *definition.on_compensated):
+        yield from (source.step_response for source in (step.when, step.for_each, time_source(step)))
+        templates += [step.action.request, step.compensation.request, step.lookup.request]
+
+    for template in templates:
+        whole = forwarded_binding(template)
+        bindings = template.bindings if whole is None else [whole]
+        yield from (binding.step_response for binding in bindings)
 
 
 def response_reads(definition: pb.SagaDefinition) -> dict[str, tuple[str, ...]]:
     """Return the dotted paths by step. A message that is passed on whole is not read."""
-    reads = set(_template_reads(definition.output))
+    reads = {(source.step, source.path) for source in response_sources(definition)}
     for step in (*definition.steps, *definition.on_compensated):
-        for source in (step.when, step.for_each, time_source(step)):
-            reads.add(_Read(source.step_response.step, source.step_response.path))
-        reads.update(_Read(step.name, condition.response) for condition in (step.action.rejected_if, step.poll.until))
-        for call in (step.action, step.compensation, step.lookup):
-            reads.update(_template_reads(call.request))
+        reads.update((step.name, condition.response) for condition in (step.action.rejected_if, step.poll.until))
+
     paths: dict[str, tuple[str, ...]] = {}
-    for read in sorted(reads):
-        if read.path:
-            paths[read.step] = (*paths.get(read.step, ()), read.path)
+    for name, path in sorted(reads):
+        if path:
+            paths[name] = (*paths.get(name, ()), path)
     return paths
-
-
-def _template_reads(template: pb.MessageTemplate) -> Iterator[_Read]:
-    whole = forwarded_binding(template)
-    bindings = template.bindings if whole is None else [whole]
-    for binding in bindings:
-        yield _Read(binding.step_response.step, binding.step_response.path)

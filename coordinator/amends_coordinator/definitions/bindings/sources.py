@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from amends._protocol.payloads.rules import BOX, payload_form
 from amends.v1 import saga_definition_pb2 as pb
@@ -23,7 +23,7 @@ from amends_coordinator.definitions.protobuf.fields import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor, OneofDescriptor
 
     from amends_coordinator.definitions.errors import ViolationList
 
@@ -66,23 +66,27 @@ class SourceField(NamedTuple):
     kind: str
     step: str
     path: str
-    oneof: str
+    oneof: OneofDescriptor | None = None
 
     def excludes(self, other: SourceField) -> bool:
         """Return whether the two fields are different members of the same oneof."""
         parent = self.path.rpartition(".")[0]
         other_parent = other.path.rpartition(".")[0]
         same_message = (self.kind, self.step, parent) == (other.kind, other.step, other_parent)
-        return bool(self.oneof) and self.oneof == other.oneof and same_message and self.path != other.path
+        return self.oneof is not None and self.oneof == other.oneof and same_message and self.path != other.path
 
 
-def source_shape(
-    binding: pb.Binding, scope: Scope, path: str, violations: ViolationList
-) -> tuple[Shape | None, SourceField | None]:
+NameSource: TypeAlias = "tuple[str, str, Descriptor | None]"
+"""The kind, step and type of a message whose fields may be bound by name."""
+
+_Found: TypeAlias = tuple[Shape | None, SourceField | None]
+
+
+def source_shape(binding: pb.Binding, scope: Scope, path: str, violations: ViolationList) -> _Found:
     """Return the type and field that a binding copies. The type is None if the binding is empty or invalid."""
     copied = source_of(binding)
     if copied is not None:
-        return _copied(SourceField(*copied, oneof=""), scope, path, violations)
+        return _copied(SourceField(*copied), scope, path, violations)
 
     kind = binding.WhichOneof("source")
     if kind is None:
@@ -122,9 +126,7 @@ def _failure(binding: pb.Binding, scope: Scope, path: str, violations: Violation
     return STRING
 
 
-def _copied(
-    source: SourceField, scope: Scope, path: str, violations: ViolationList
-) -> tuple[Shape | None, SourceField | None]:
+def _copied(source: SourceField, scope: Scope, path: str, violations: ViolationList) -> _Found:
     if source.kind == "input":
         message = scope.input
         place = f"{path}.input"
@@ -144,7 +146,7 @@ def _copied(
     return replace(shape, form="repeated"), None
 
 
-def _item(path: str, scope: Scope, place: str, violations: ViolationList) -> tuple[Shape | None, SourceField | None]:
+def _item(path: str, scope: Scope, place: str, violations: ViolationList) -> _Found:
     step_types = scope.steps.get(scope.own, StepTypes())
     if not step_types.fans_out:
         violations.add(place, "only the calls of a for_each step have an item")
@@ -155,12 +157,10 @@ def _item(path: str, scope: Scope, place: str, violations: ViolationList) -> tup
             place, f"the item is of type {step_types.item}, which has no field {quote(path)}; use an empty path"
         )
         return None, None
-    return _field(SourceField("item", scope.own, path, ""), step_types.item.message, place, violations)
+    return _field(SourceField("item", scope.own, path), step_types.item.message, place, violations)
 
 
-def _field(
-    source: SourceField, message: Descriptor, place: str, violations: ViolationList
-) -> tuple[Shape | None, SourceField | None]:
+def _field(source: SourceField, message: Descriptor, place: str, violations: ViolationList) -> _Found:
     try:
         fields = find_path(message, source.path)
     except PathError as error:
@@ -168,8 +168,7 @@ def _field(
         return None, None
     if not fields:
         return message_shape(message), source
-    oneof = fields[-1].containing_oneof
-    return field_shape(fields[-1]), source._replace(oneof=oneof.name if oneof is not None else "")
+    return field_shape(fields[-1]), source._replace(oneof=fields[-1].containing_oneof)
 
 
 def _step_message(source: SourceField, scope: Scope, path: str, violations: ViolationList) -> Descriptor | None:
@@ -207,11 +206,11 @@ def _step_message(source: SourceField, scope: Scope, path: str, violations: Viol
 def resolve_by_name(
     template: pb.MessageTemplate,
     target: Descriptor,
-    sources: Sequence[tuple[str, str, Descriptor | None]],
+    sources: Sequence[NameSource],
     path: str,
     violations: ViolationList,
 ) -> None:
-    """Bind each unfilled field to the first source (kind, step, type) that has a field of the same name and type."""
+    """Bind each unfilled field to the first source that has a field of the same name and type."""
     # The field that carries a plain result is named `value`. It must not hide an action's parameter of that name.
     sources = [(kind, step, message) for kind, step, message in sources if payload_form(message) != BOX]
     filled, left_empty = mentioned_fields(template, target)
@@ -262,12 +261,11 @@ def mentioned_fields(template: pb.MessageTemplate, target: Descriptor) -> tuple[
     return filled, left_empty
 
 
-def _same_field(wanted: FieldDescriptor, sources: Sequence[tuple[str, str, Descriptor | None]]) -> SourceField | None:
+def _same_field(wanted: FieldDescriptor, sources: Sequence[NameSource]) -> SourceField | None:
     for kind, step, message in sources:
         field = message.fields_by_name.get(wanted.name) if message is not None else None
         if field is not None and field_shape(field) == field_shape(wanted):
-            oneof = field.containing_oneof
-            return SourceField(kind, step, wanted.name, oneof.name if oneof is not None else "")
+            return SourceField(kind, step, wanted.name, field.containing_oneof)
     return None
 
 

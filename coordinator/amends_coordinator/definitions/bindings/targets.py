@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._protocol.payloads.rules import empty_scalar
+from amends._protocol.payloads.rules import empty_scalar, value_field
 from amends_coordinator.definitions.bindings.moves import ABSENT, Move, Value, Write, move, reader, writer
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.descriptors import message_class
@@ -29,12 +29,6 @@ class Segment(NamedTuple):
 
     field: FieldDescriptor
     key: str | int | None = None
-
-    @property
-    def value_field(self) -> FieldDescriptor:
-        """The field that describes one value: for a map, the value field of its entries."""
-        entry = self.field.message_type
-        return entry.fields_by_name["value"] if entry is not None and is_map(self.field) else self.field
 
     def enter(self, message: Message) -> Value:
         """Return the selected value. A missing element is created, along with empty elements before it."""
@@ -60,7 +54,7 @@ class Target:
         if last.key is None:
             self.shape = field_shape(last.field)
         else:
-            self.shape = replace(field_shape(last.value_field), form="single")
+            self.shape = replace(field_shape(value_field(last.field)), form="single")
 
     def names(self, depth: int | None = None) -> tuple[str, ...]:
         """Return the names and keys of the first `depth` segments. Overlapping targets share a prefix."""
@@ -133,7 +127,7 @@ def _parse(message: Descriptor, path: str) -> list[Segment]:
         segments.append(Segment(last, _key(last, key_text)))
 
         rest = rest[subscript.end() :]
-        inner = segments[-1].value_field.message_type
+        inner = value_field(last).message_type
         if rest and inner is None:
             raise PathError(f"{quote(path)}: the elements of {last.full_name} have no fields")
         message = inner or message

@@ -16,11 +16,11 @@ from google.protobuf.message import DecodeError
 
 from amends._protocol.payloads.edits import mark_non_default
 from amends._protocol.payloads.marks import add_marks, marks_of, may_have_marks, python_messages, sent_fields
-from amends._protocol.payloads.rules import field_rule
 from amends.v1.payload_marks_pb2 import PayloadMarks
 from amends_coordinator.definitions.payloads.completion import make_unique
 from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import rule_of
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
@@ -59,8 +59,8 @@ def without_added_defaults(kind: Descriptor, value: bytes) -> bytes:
 
     for _, inner in reversed(list(python_messages(message))):  # A set is sorted by its members' bytes.
         for field in inner.DESCRIPTOR.fields:
-            rule = field_rule(field)
-            if rule is not None and rule.unique and field.message_type is not None:
+            rule = rule_of(field)
+            if rule.unique and field.message_type is not None:
                 make_unique(inner, field, rule)
     return message.SerializePartialToString(deterministic=True)
 

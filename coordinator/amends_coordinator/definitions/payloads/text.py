@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.descriptor import FieldDescriptor
 
 from amends_coordinator.definitions.errors import PayloadError
+from amends_coordinator.definitions.protobuf.fields import is_map
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,7 +19,7 @@ def check_text(message: Message, path: str) -> None:
     """Raise `PayloadError` for the first such string, at any depth."""
     for field, value in message.ListFields():
         place = f"{path}.{field.name}"
-        if field.message_type is not None and field.message_type.GetOptions().map_entry:
+        if field.message_type is not None and is_map(field):
             entry = field.message_type.fields_by_name
             _check_values(entry["key"], value, place)
             _check_values(entry["value"], value.values(), place)

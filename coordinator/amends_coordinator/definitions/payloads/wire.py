@@ -22,10 +22,10 @@ from amends._protocol.payloads.marks import (
     split_accepted_request,
 )
 from amends._protocol.payloads.reading import has_value
-from amends._protocol.payloads.rules import field_rule
 from amends.v1.payload_marks_pb2 import MarksTable, PayloadMarks
 from amends_coordinator.definitions.payloads.serialization import LARGE_MESSAGE_BYTES, serialize_large
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import rule_of
 from amends_coordinator.sizes import DETACHED_CACHE_BYTES
 
 if TYPE_CHECKING:
@@ -96,11 +96,7 @@ def comparable(kind: Descriptor, value: bytes) -> bytes:
 
     for _, inner in python_messages(message):
         if (marks := marks_of(inner)) is not None:
-            empty: list[int] = []
-            for field in inner.DESCRIPTOR.fields:
-                if field.number in marks.empty_fields:
-                    rule = field_rule(field)
-                    if rule and rule.nullable and not has_value(inner, field):
-                        empty.append(field.number)
+            marked = (field for field in inner.DESCRIPTOR.fields if field.number in marks.empty_fields)
+            empty = [field.number for field in marked if rule_of(field).nullable and not has_value(inner, field)]
             set_marks(inner, PayloadMarks(empty_fields=empty) if empty else None)
     return message.SerializePartialToString(deterministic=True)

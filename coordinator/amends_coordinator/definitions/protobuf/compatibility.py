@@ -14,11 +14,18 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 
 from amends._protocol.payloads.rules import FIELD_NUMBERS, is_derived
 from amends_coordinator.definitions.errors import quote
-from amends_coordinator.definitions.protobuf.descriptors import is_library_file, is_reserved, readable_files, symbols_of
+from amends_coordinator.definitions.protobuf.descriptors import (
+    is_library_file,
+    is_reserved,
+    reachable_types,
+    readable_files,
+    symbols_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from google.protobuf.descriptor import Descriptor
     from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
     from google.protobuf.message import Message
 
@@ -48,6 +55,12 @@ def conflicts(others: Mapping[str, Symbols], new: Symbols, *, kind: str = "parti
         for participant, theirs in sorted(others.items())
         for name, reason in incompatibilities(new, theirs)
     ]
+
+
+def reachable_symbols(symbols: Symbols, *roots: Descriptor) -> Symbols:
+    """Return the symbols of these message types, and of those nested in their fields."""
+    names = {message.full_name for root in roots for message in reachable_types(root)}
+    return {name: symbols[name] for name in names & symbols.keys()}
 
 
 def incompatibilities(ours: Symbols, theirs: Symbols) -> Iterator[tuple[str, str]]:
@@ -151,10 +164,13 @@ def _renumbered(
     ours: DescriptorProto | EnumDescriptorProto, theirs: DescriptorProto | EnumDescriptorProto
 ) -> Iterator[str]:
     """Report names whose number changed, unless the old number was retired: reserved, or renamed and deprecated."""
-    here = _numbers_by_name(ours)
-    there = _numbers_by_name(theirs)
-    only_here = {here[name] for name in _deprecated_names(ours) - there.keys()}
-    only_there = {there[name] for name in _deprecated_names(theirs) - here.keys()}
+    our_members = ours.field if isinstance(ours, DescriptorProto) else ours.value
+    their_members = theirs.field if isinstance(theirs, DescriptorProto) else theirs.value
+    here = {member.name: member.number for member in our_members}
+    there = {member.name: member.number for member in their_members}
+
+    only_here = {member.number for member in our_members if member.options.deprecated and member.name not in there}
+    only_there = {member.number for member in their_members if member.options.deprecated and member.name not in here}
     used_on_both = set(here.values()) & set(there.values())
     for name, number in here.items():
         their_number = there.get(name, number)
@@ -164,16 +180,6 @@ def _renumbered(
         kept = has_other_name and not {number, their_number} <= used_on_both
         if not (kept or is_reserved(ours, their_number) or is_reserved(theirs, number)):
             yield f"{quote(name)} has number {number} here and {their_number} there"
-
-
-def _numbers_by_name(parent: DescriptorProto | EnumDescriptorProto) -> dict[str, int]:
-    members = parent.field if isinstance(parent, DescriptorProto) else parent.value
-    return {member.name: member.number for member in members}
-
-
-def _deprecated_names(parent: DescriptorProto | EnumDescriptorProto) -> set[str]:
-    members = parent.field if isinstance(parent, DescriptorProto) else parent.value
-    return {member.name for member in members if member.options.deprecated}
 
 
 def _type_text(field: Field) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from copy import deepcopy
 from threading import Lock
 from typing import TYPE_CHECKING
 
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.descriptor_pb2 import FieldDescriptorProto
-    from google.protobuf.message import Message
 
 GOOGLE_FILES = "google/protobuf/"
 ANNOTATIONS_FILE = annotations_pb2.DESCRIPTOR.name
@@ -75,8 +75,7 @@ def readable_files(files: FileDescriptorSet) -> FileDescriptorSet:
 
 def canonical_file(file: FileDescriptorProto) -> FileDescriptorProto:
     """Return a copy without source info and default JSON names."""
-    copy = FileDescriptorProto()
-    copy.CopyFrom(file)
+    copy = deepcopy(file)
     copy.ClearField("source_code_info")
     for field in fields_of(copy):
         if field.json_name == default_json_name(field.name):

@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from amends._protocol.payloads.rules import field_rule
+from amends._protocol.payloads.rules import DATACLASS, MODEL, field_name, field_rule, payload_form
+from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.errors import DefinitionError, did_you_mean, listing, quote
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from google.protobuf.descriptor import Descriptor, EnumDescriptor
 
@@ -40,6 +41,8 @@ SCALARS = {
 LONGEST_PATH = 32
 """Maximum segments in a path. Real messages are shallower, and protobuf stops at 100."""
 WIDENINGS = frozenset({("int32", "int64"), ("uint32", "uint64"), ("uint32", "int64"), ("float", "double")})
+
+_NO_RULE = PayloadField()
 
 
 class PathError(DefinitionError):
@@ -99,6 +102,17 @@ def mismatch(source: Shape, target: Shape) -> str | None:
 def is_map(field: FieldDescriptor) -> bool:
     """Whether the field holds a map."""
     return field.is_repeated and field.message_type is not None and field.message_type.GetOptions().map_entry
+
+
+def rule_of(field: FieldDescriptor) -> PayloadField:
+    """Return the rule of a field, which is empty if it declares none. The caller must not change it."""
+    return field_rule(field) or _NO_RULE
+
+
+def declared_field_name(path: Sequence[FieldDescriptor]) -> str:
+    """Name a path's last field as "Class.field". A message that only holds a union, tuple or collection is skipped."""
+    declared = [field for field in path if payload_form(field.containing_type) in (DATACLASS, MODEL)]
+    return field_name((declared or path)[-1])
 
 
 def field_values(field: FieldDescriptor, value: Any) -> Iterable[Any]:  # Any: fields hold values of every type

@@ -18,6 +18,8 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import takewhile
+from operator import eq
 from typing import TYPE_CHECKING, TypeAlias
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet, ServiceDescriptorProto
@@ -30,7 +32,6 @@ from amends_coordinator.definitions.protobuf.descriptors import (
     is_library_file,
     qualified_name,
     readable_files,
-    services_of,
     symbols_of,
 )
 from amends_coordinator.definitions.protobuf.schema import BUILTIN_FILES
@@ -64,7 +65,8 @@ class TypeSource:
         """Return how many leading parts a dotted name shares with the package of one of the services."""
         parts = name.split(".")
         packages = (service.split(".")[:-1] for service in self.services)
-        return max((_common_prefix_length(parts, package) for package in packages), default=0)
+        shared_prefixes = (list(takewhile(bool, map(eq, parts, package))) for package in packages)
+        return max(map(len, shared_prefixes), default=0)
 
     def owns(self, name: str) -> bool:
         """Whether a type is in the package of one of the services, or in a namespace that the `serves` grant covers.
@@ -84,17 +86,8 @@ class TypeSource:
         return symbol if isinstance(symbol, ServiceDescriptorProto) else None
 
 
-def _common_prefix_length(first: Sequence[str], second: Sequence[str]) -> int:
-    length = 0
-    for part, other_part in zip(first, second, strict=False):
-        if part != other_part:
-            break
-        length += 1
-    return length
-
-
-AnnouncedTypes: TypeAlias = "Sequence[TypeSource | FileDescriptorSet]"
-"""Participants' descriptors, live ones first. A bare set stands for a participant that serves all its services."""
+AnnouncedTypes: TypeAlias = "Sequence[TypeSource]"
+"""Participants' descriptors, live ones first."""
 
 
 def owners_first(sources: Sequence[TypeSource]) -> list[TypeSource]:
@@ -146,7 +139,9 @@ class ParticipantTypes:
 
     def __init__(self, own: FileDescriptorSet, announced: AnnouncedTypes) -> None:
         self._own = TypeSource("", own, frozenset())
-        self._all = [_readable(source, index) for index, source in enumerate(announced)]
+        self._all = [
+            replace(source, files=with_standard_types(readable_files(source.files).file)) for source in announced
+        ]
         self._called: dict[str, TypeSource] = {}
         self._servers: dict[str, TypeSource] = {}
         self._parts: list[TypeSource] = []
@@ -259,10 +254,3 @@ def with_standard_types(files: Iterable[FileDescriptorProto]) -> FileDescriptorS
     return FileDescriptorSet(
         file=(file if file.name in evolving else BUILTIN_FILES.get(file.name, file) for file in files)
     )
-
-
-def _readable(source: TypeSource | FileDescriptorSet, index: int) -> TypeSource:
-    if isinstance(source, TypeSource):
-        return replace(source, files=with_standard_types(readable_files(source.files).file))
-    files = with_standard_types(readable_files(source).file)
-    return TypeSource(str(index), files, services_of(files))

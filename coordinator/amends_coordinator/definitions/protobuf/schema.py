@@ -23,6 +23,7 @@ from amends_coordinator.definitions.protobuf.descriptors import (
     add_file,
     canonical_file,
     closure,
+    message_class,
     reachable_types,
     symbols_of,
 )
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from google.protobuf.descriptor import Descriptor, MethodDescriptor, ServiceDescriptor
+    from google.protobuf.message import Message
 
     from amends.v1.saga_definition_pb2 import Call
 
@@ -75,6 +77,7 @@ class Schema:
         self._loaded: dict[str, None] = {}
         self._messages: dict[str, Descriptor] = {}
         self._unchecked_text: dict[str, bool] = {}
+        self._inspected: dict[tuple[str, object], tuple[type[Message], bool]] = {}
         for files in sets:
             for file in files.file:
                 self._index(file)
@@ -132,6 +135,16 @@ class Schema:
             syntaxes = {self._files[inner.file.name].syntax for inner in reachable_types(message)}
             self._unchecked_text[message.full_name] = syntaxes != {"proto3"}
         return self._unchecked_text[message.full_name]
+
+    def inspect(self, full_name: str, test: Callable[[Descriptor], bool]) -> tuple[type[Message], bool]:
+        """Return a type's class, and whether `test` holds for that type or for one nested in its fields.
+
+        The result is cached, because inspecting a type takes longer than checking most payloads.
+        """
+        if (full_name, test) not in self._inspected:
+            message = self.message(full_name)
+            self._inspected[full_name, test] = message_class(message), any(map(test, reachable_types(message)))
+        return self._inspected[full_name, test]
 
     def used_files(self) -> FileDescriptorSet:
         """Return the files loaded so far, in canonical form and dependency order."""

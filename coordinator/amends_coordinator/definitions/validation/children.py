@@ -12,9 +12,8 @@ from amends._protocol.definitions.child_sagas import (
     is_reference,
 )
 from amends.v1 import saga_definition_pb2 as pb
-from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation, ViolationList, quote
-from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
-from amends_coordinator.definitions.protobuf.descriptors import reachable_types
+from amends_coordinator.definitions.errors import InvalidDefinitionError, ViolationList, quote
+from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols, reachable_symbols
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -66,7 +65,7 @@ def resolve_children(
 
 def _require_depth(definition: pb.SagaDefinition, depth: int = 0) -> None:
     if depth > MAX_DEPTH:
-        raise InvalidDefinitionError((Violation("steps", TOO_DEEP),))
+        raise InvalidDefinitionError.at("steps", TOO_DEEP)
     for _, call in child_calls(definition):
         _require_depth(call.saga, depth + 1)
 
@@ -128,11 +127,8 @@ def check_child_types(definition: pb.SagaDefinition, schema: Schema, violations:
         return
     ours = participant_symbols(schema.used_files())
     for path, call in calls.items():
-        types = schema.signature(call)
-        roots = (types.input_type, types.output_type)
-        names = {message.full_name for root in roots for message in reachable_types(root)}
+        exchanged = reachable_symbols(ours, *schema.signature(call))
         theirs = {call.saga.name: participant_symbols(call.saga.descriptors)}
-        exchanged = {name: ours[name] for name in names & ours.keys()}
         for conflict in conflicts(theirs, exchanged, kind="child saga"):
             violations.add(f"{path}.saga", f"{conflict}; give both definitions the same descriptors")
 

@@ -6,7 +6,7 @@ The definition overrides the annotation code by code, whichever list names the c
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 import grpc
 
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.errors import ViolationList
 
 
+Code: TypeAlias = annotations_pb2.StatusCode.ValueType
+
 ACTION_CODE_FIELDS = ("added_rejected_codes", "removed_rejected_codes", "already_done_codes")
 
 _GRPC_CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode if code is not grpc.StatusCode.OK}
@@ -29,9 +31,9 @@ _GRPC_CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode if code
 class CodeSets:
     """The status code overrides of an action."""
 
-    added: frozenset[annotations_pb2.StatusCode.ValueType]
-    removed: frozenset[annotations_pb2.StatusCode.ValueType]
-    done: frozenset[annotations_pb2.StatusCode.ValueType]
+    added: frozenset[Code]
+    removed: frozenset[Code]
+    done: frozenset[Code]
 
     @classmethod
     def of(cls, declared: pb.Call | annotations_pb2.StepOptions) -> CodeSets:
@@ -53,7 +55,7 @@ class CodeSets:
 
 def fill_action_codes(
     step: pb.Step,
-    options: annotations_pb2.StepOptions | None,
+    options: annotations_pb2.StepOptions,
     path: str,
     violations: ViolationList,
     *,
@@ -64,7 +66,7 @@ def fill_action_codes(
     Unless `may_look_up` is set, the annotation's `already_done_codes` are ignored.
     """
     call = step.action
-    annotated = CodeSets.of(options or annotations_pb2.StepOptions())
+    annotated = CodeSets.of(options)
     if not may_look_up:
         annotated = CodeSets(annotated.added, annotated.removed, frozenset())
     sets = CodeSets.of(call).before(annotated)
@@ -85,13 +87,13 @@ def fill_action_codes(
 
 
 def fill_compensation_codes(
-    call: pb.Call, options: annotations_pb2.StepOptions | None, path: str, violations: ViolationList
+    call: pb.Call, options: annotations_pb2.StepOptions, path: str, violations: ViolationList
 ) -> None:
     """Validate and fill a compensation's `nothing_to_undo_codes`."""
     _refuse_action_codes(call, path, violations)
 
     if not call.HasField("nothing_to_undo_codes"):
-        if options is not None and options.HasField("nothing_to_undo_codes"):
+        if options.HasField("nothing_to_undo_codes"):
             call.nothing_to_undo_codes.CopyFrom(options.nothing_to_undo_codes)
         else:
             call.nothing_to_undo_codes.codes.append(annotations_pb2.STATUS_CODE_NOT_FOUND)
@@ -144,9 +146,7 @@ def _check_overlaps(sets: CodeSets, path: str, violations: ViolationList) -> Non
             violations.add(f"{path}.{name}", f"{_names(both)} is also in added_rejected_codes; list it once")
 
 
-def _check_barrier(
-    codes: Iterable[annotations_pb2.StatusCode.ValueType], call: pb.Call, path: str, violations: ViolationList
-) -> None:
+def _check_barrier(codes: Iterable[Code], call: pb.Call, path: str, violations: ViolationList) -> None:
     if annotations_pb2.STATUS_CODE_ABORTED in codes and call.guarantee == annotations_pb2.GUARANTEE_BARRIER:
         violations.add(
             path,
@@ -154,11 +154,11 @@ def _check_barrier(
         )
 
 
-def _names(codes: Iterable[annotations_pb2.StatusCode.ValueType]) -> str:
+def _names(codes: Iterable[Code]) -> str:
     known = annotations_pb2.StatusCode.values()
     return ", ".join(code_name(code) if code in known else str(int(code)) for code in sorted(codes))
 
 
-def code_name(code: annotations_pb2.StatusCode.ValueType) -> str:
+def code_name(code: Code) -> str:
     """Return a code's name in gRPC's spelling."""
     return annotations_pb2.StatusCode.Name(code).removeprefix("STATUS_CODE_")

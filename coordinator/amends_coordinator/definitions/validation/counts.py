@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache, cached
 
-from amends_coordinator.definitions.errors import InvalidDefinitionError, Violation
+from amends_coordinator.definitions.errors import InvalidDefinitionError
 from amends_coordinator.definitions.protobuf.descriptors import set_digest
 from amends_coordinator.definitions.protobuf.fields import is_map
 from amends_coordinator.definitions.validation.step_order import MAX_STEPS
@@ -24,7 +24,7 @@ TOO_MANY_ENTRIES = f"its lists have more than {MAX_ENTRIES} entries in all; leav
 def require_step_count(steps: int, on_compensated: int = 0) -> None:
     if (count := steps + on_compensated) > MAX_STEPS:
         also = ", including on_compensated" if on_compensated else ""
-        raise InvalidDefinitionError((Violation("steps", f"a saga must have 1 to 64 steps{also}, got {count}"),))
+        raise InvalidDefinitionError.at("steps", f"a saga must have 1 to 64 steps{also}, got {count}")
 
 
 def has_too_many_entries(message: Message) -> bool:

@@ -11,6 +11,7 @@ from amends.v1 import saga_definition_pb2 as pb
 
 if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
+    from google.protobuf.message import Message
 
     from amends.v1 import annotations_pb2
     from amends_coordinator.definitions.errors import ViolationList
@@ -47,35 +48,39 @@ OVERTIME_US = HOUR_US
 """How long after its first attempt a pivot is still repeated through an outage. Providers keep keys for longer."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DurationRule:
-    """The default and maximum of a duration field. A field without a default may stay unset."""
+def has_valid_nanos(duration: Duration) -> bool:
+    """Whether a duration's `nanos` are under one second, and have the sign of its `seconds`."""
+    return abs(duration.nanos) < 1_000_000_000 and duration.seconds * duration.nanos >= 0
 
-    path: str
-    default_us: int | None
-    longest_us: int
 
-    def fill(self, duration: Duration, violations: ViolationList, *, given: bool) -> int | None:
-        """Apply the default or validate the given value. Return microseconds, or None if unset or invalid."""
-        if not given:
-            if self.default_us is not None:
-                duration.FromMicroseconds(self.default_us)
-            return self.default_us
+def fill_duration(
+    holder: Message, field: str, path: str, violations: ViolationList, *, longest_us: int, default_us: int | None = None
+) -> int | None:
+    """Validate a duration field of the message at `path`, or give it its default. Without one, it may stay unset.
 
-        if abs(duration.nanos) > 999_999_999 or duration.seconds * duration.nanos < 0:
-            violations.add(self.path, "invalid duration: nanos must be under 1 s and have the same sign as seconds")
-            return None
+    Return its microseconds, or None if it is unset or invalid.
+    """
+    duration: Duration = getattr(holder, field)
+    if not holder.HasField(field):
+        if default_us is not None:
+            duration.FromMicroseconds(default_us)
+        return default_us
 
-        duration_us = duration.seconds * SECOND_US + int(duration.nanos / 1_000)
-        if not MILLISECOND_US <= duration_us <= self.longest_us:
-            default = "" if self.default_us is None else f" for {readable(self.default_us)}"
-            violations.add(
-                self.path,
-                f"{readable(duration_us)} is out of range; choose from 1 ms to {readable(self.longest_us)},"
-                f" or leave it out{default}",
-            )
-            return None
-        return duration_us
+    place = f"{path}.{field}".removeprefix(".")
+    if not has_valid_nanos(duration):
+        violations.add(place, "invalid duration: nanos must be under 1 s and have the same sign as seconds")
+        return None
+
+    duration_us = duration.ToMicroseconds()
+    if not MILLISECOND_US <= duration_us <= longest_us:
+        default = "" if default_us is None else f" for {readable(default_us)}"
+        violations.add(
+            place,
+            f"{readable(duration_us)} is out of range; choose from 1 ms to {readable(longest_us)},"
+            f" or leave it out{default}",
+        )
+        return None
+    return duration_us
 
 
 def readable(duration_us: int) -> str:
@@ -84,14 +89,6 @@ def readable(duration_us: int) -> str:
         if duration_us and duration_us % unit_us == 0:
             return "1 day" if duration_us == DAY_US else f"{duration_us // unit_us} {unit}"
     return f"{duration_us} us" if duration_us else "0 s"
-
-
-def fill_call_timeout(call: pb.Call, annotated: Duration | None, path: str, violations: ViolationList) -> None:
-    """Resolve a call's timeout from the call, the annotation or the default, in that order."""
-    if not call.HasField("timeout") and annotated is not None:
-        call.timeout.CopyFrom(annotated)
-    rule = DurationRule(path=f"{path}.timeout", default_us=CALL_TIMEOUT_US, longest_us=HOUR_US)
-    rule.fill(call.timeout, violations, given=call.HasField("timeout"))
 
 
 def fill_long_step(annotated: annotations_pb2.StepOptions, path: str, violations: ViolationList) -> None:
@@ -104,35 +101,32 @@ def fill_long_step(annotated: annotations_pb2.StepOptions, path: str, violations
         annotated.timeout.FromTimedelta(LONGEST_TIMEOUT)
 
 
-def fill_idempotency_window(call: pb.Call, annotated: Duration | None, path: str, violations: ViolationList) -> None:
-    """Resolve a call's idempotency window from the call or the annotation. Unset means forever."""
-    if not call.HasField("idempotency_window") and annotated is not None:
-        call.idempotency_window.CopyFrom(annotated)
-    rule = DurationRule(path=f"{path}.idempotency_window", default_us=None, longest_us=LONGEST_WINDOW_US)
-    rule.fill(call.idempotency_window, violations, given=call.HasField("idempotency_window"))
-
-
 def fill_retry(policy: pb.RetryPolicy, budget: Budget, path: str, violations: ViolationList) -> None:
     """Validate a retry policy and fill its unset fields from `budget`."""
-    initial = DurationRule(path=f"{path}.initial_delay", default_us=budget.initial_delay_us, longest_us=HOUR_US)
-    initial_us = initial.fill(policy.initial_delay, violations, given=policy.HasField("initial_delay"))
+    initial_us = fill_duration(
+        policy, "initial_delay", path, violations, longest_us=HOUR_US, default_us=budget.initial_delay_us
+    )
     # This precedes `maximum_delay`, because its default depends on whether the user has set that field.
     requested_us = None if policy.HasField("maximum_delay") else HOUR_US
-    requested = DurationRule(path=f"{path}.maximum_requested_delay", default_us=requested_us, longest_us=HOUR_US)
-    requested.fill(policy.maximum_requested_delay, violations, given=policy.HasField("maximum_requested_delay"))
+    fill_duration(policy, "maximum_requested_delay", path, violations, longest_us=HOUR_US, default_us=requested_us)
     default_maximum_us = max(budget.maximum_delay_us, initial_us or 0)
-    maximum = DurationRule(path=f"{path}.maximum_delay", default_us=default_maximum_us, longest_us=HOUR_US)
-    maximum_us = maximum.fill(policy.maximum_delay, violations, given=policy.HasField("maximum_delay"))
+    maximum_us = fill_duration(
+        policy, "maximum_delay", path, violations, longest_us=HOUR_US, default_us=default_maximum_us
+    )
     if initial_us is not None and maximum_us is not None and initial_us > maximum_us:
         violations.add(
             f"{path}.maximum_delay",
             f"must be at least initial_delay ({readable(initial_us)}), got {readable(maximum_us)}",
         )
 
-    total = DurationRule(
-        path=f"{path}.total_timeout", default_us=budget.total_timeout_us, longest_us=budget.longest_total_us
+    fill_duration(
+        policy,
+        "total_timeout",
+        path,
+        violations,
+        longest_us=budget.longest_total_us,
+        default_us=budget.total_timeout_us,
     )
-    total.fill(policy.total_timeout, violations, given=policy.HasField("total_timeout"))
 
     if not 0 <= policy.maximum_attempts <= MAX_ATTEMPTS:
         violations.add(f"{path}.maximum_attempts", f"must be from 1 to {MAX_ATTEMPTS}, got {policy.maximum_attempts}")

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from amends._protocol.definitions.step_forms import DEFAULT_CONCURRENCY, MAX_CONCURRENCY, Form, form_of, time_source
 from amends._protocol.definitions.waits import timeout_advice
-from amends._protocol.payloads.rules import OFFSET_DATETIME, field_rule, pointless_test
+from amends._protocol.payloads.rules import OFFSET_DATETIME, pointless_test
 from amends.v1 import saga_definition_pb2 as pb
 from amends_coordinator.core.model.plan import MAX_ITEMS
 from amends_coordinator.definitions.bindings.flow import as_binding
 from amends_coordinator.definitions.bindings.sources import source_shape
 from amends_coordinator.definitions.errors import did_you_mean, listing, quote
-from amends_coordinator.definitions.protobuf.fields import STRING, PathError, Shape, field_shape, find_path
-from amends_coordinator.definitions.validation.durations import HOUR_US, SECOND_US, DurationRule, readable
+from amends_coordinator.definitions.protobuf.fields import STRING, PathError, Shape, field_shape, find_path, rule_of
+from amends_coordinator.definitions.validation.durations import HOUR_US, SECOND_US, fill_duration, readable
 from amends_coordinator.definitions.validation.waits import check_timed_out
 
 if TYPE_CHECKING:
@@ -82,11 +82,12 @@ def fill_flow(
         case Form.CALL | Form.SLEEP:
             pass
         case Form.POLL:
-            rule = DurationRule(path=f"{path}.poll.interval", default_us=POLL_INTERVAL_US, longest_us=HOUR_US)
-            rule.fill(step.poll.interval, violations, given=step.poll.HasField("interval"))
-            _fill_timeout(step.action.retry, definition, f"{path}.action.retry.total_timeout", violations)
+            fill_duration(
+                step.poll, "interval", f"{path}.poll", violations, longest_us=HOUR_US, default_us=POLL_INTERVAL_US
+            )
+            _fill_timeout(step.action.retry, "total_timeout", definition, f"{path}.action.retry", violations)
         case Form.SIGNAL:
-            _fill_timeout(step.signal, definition, f"{path}.signal.timeout", violations)
+            _fill_timeout(step.signal, "timeout", definition, f"{path}.signal", violations)
             if forward_only and step.signal.HasField("rejected_if") and not step.best_effort:
                 problem = "nothing is rejected after the point of no return; move the step earlier, or set best_effort"
                 violations.add(f"{path}.signal.rejected_if", problem)
@@ -116,14 +117,9 @@ def check_flow_sources(step: pb.Step, scope: Scope, path: str, violations: Viola
 
 def _check_when(when: pb.Condition, scope: Scope, path: str, violations: ViolationList) -> None:
     shape = _shape(when, scope, path, violations)
-    if shape is None:
-        return
-    _check_test(when, shape, path, violations)
-    source = when.step_response
-    message = scope.steps[source.step].response if source.step else scope.input
-    if message is not None:
-        fields = find_path(message, source.path or when.input)
-        _check_outcome(when, fields, path, violations, may_be_missing=bool(source.step))
+    if shape is not None:
+        _check_test(when, shape, path, violations)
+        _check_outcome(when, _fields(when, scope), path, violations)
 
 
 def _check_own_conditions(step: pb.Step, response: Descriptor | None, path: str, violations: ViolationList) -> None:
@@ -147,7 +143,7 @@ def check_response_condition(
         try:
             fields = find_path(response, condition.response)
             _check_test(condition, field_shape(fields[-1]), path, violations)
-            _check_outcome(condition, fields, path, violations, may_be_missing=False)
+            _check_outcome(condition, fields, path, violations)
         except PathError as error:
             violations.add(f"{path}.response", str(error))
 
@@ -165,13 +161,9 @@ def _check_time_source(step: pb.Step, scope: Scope, path: str, violations: Viola
     if shape is None or shape == Shape(form="single", name=f"google.protobuf.{wanted}"):
         return
 
-    read = source.step_response
     # A Python datetime that keeps its offset is stored as a string.
-    if is_until and shape == STRING:
-        message = scope.steps[read.step].response if read.step else scope.input
-        rule = field_rule(find_path(message, read.path or source.input)[-1]) if message else None
-        if rule is not None and rule.value.constraints == OFFSET_DATETIME:
-            return
+    if is_until and shape == STRING and rule_of(_fields(source, scope)[-1]).value.constraints == OFFSET_DATETIME:
+        return
     violations.add(path, f"the field is of type {shape}; name a google.protobuf.{wanted} (in Python, a {in_python})")
 
 
@@ -184,6 +176,14 @@ def _shape(
         return None
     shape, _ = source_shape(binding, scope, path, violations)
     return shape
+
+
+def _fields(source: pb.Condition | pb.TimeSource, scope: Scope) -> Sequence[FieldDescriptor]:
+    """Return the path of a source for which `_shape` has found a type."""
+    read = source.step_response
+    message = scope.steps[read.step].response if source.HasField("step_response") else scope.input
+    assert message is not None
+    return find_path(message, read.path or source.input)
 
 
 def _check_test(condition: pb.Condition, shape: Shape, path: str, violations: ViolationList) -> None:
@@ -205,17 +205,15 @@ def _check_test(condition: pb.Condition, shape: Shape, path: str, violations: Vi
 
 
 def _check_outcome(
-    condition: pb.Condition,
-    fields: Sequence[FieldDescriptor],
-    path: str,
-    violations: ViolationList,
-    *,
-    may_be_missing: bool,
+    condition: pb.Condition, fields: Sequence[FieldDescriptor], path: str, violations: ViolationList
 ) -> None:
-    values = condition.values
-    negated = condition.negated
-    rejects = path.endswith("rejected_if")
-    problem = pointless_test(fields, values=values, negated=negated, may_be_missing=may_be_missing, rejects=rejects)
+    problem = pointless_test(
+        fields,
+        values=condition.values,
+        negated=condition.negated,
+        may_be_missing=bool(condition.step_response.step),
+        rejects=path.endswith("rejected_if"),
+    )
     if problem:
         violations.add(path, problem)
 
@@ -242,22 +240,18 @@ def _fill_for_each(step: pb.Step, path: str, violations: ViolationList) -> None:
 
 
 def _fill_timeout(
-    holder: pb.Signal | pb.RetryPolicy, definition: pb.SagaDefinition, path: str, violations: ViolationList
+    holder: pb.Signal | pb.RetryPolicy, field: str, definition: pb.SagaDefinition, path: str, violations: ViolationList
 ) -> None:
     """Limit a wait to the saga's timeout, which would otherwise end it early."""
     if violations.at("timeout"):
         return
 
     limit_us = definition.timeout.ToMicroseconds()
-    if isinstance(holder, pb.Signal):
-        timeout = holder.timeout
-        given = holder.HasField("timeout")
+    timeout_s: int = getattr(holder, field).seconds
+    if timeout_s > definition.timeout.seconds:
+        advice = timeout_advice(timeout_s * SECOND_US)
+        violations.add(
+            f"{path}.{field}", f"the wait is longer than the saga's timeout ({readable(limit_us)}); {advice}"
+        )
     else:
-        timeout = holder.total_timeout
-        given = holder.HasField("total_timeout")
-
-    if timeout.seconds > definition.timeout.seconds:
-        advice = timeout_advice(timeout.seconds * 1_000_000)
-        violations.add(path, f"the wait is longer than the saga's timeout ({readable(limit_us)}); {advice}")
-    else:
-        DurationRule(path=path, default_us=limit_us, longest_us=limit_us).fill(timeout, violations, given=given)
+        fill_duration(holder, field, path, violations, longest_us=limit_us, default_us=limit_us)

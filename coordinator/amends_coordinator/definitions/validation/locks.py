@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING
 
 from amends._protocol.definitions.child_sagas import child_calls
 from amends._protocol.definitions.waits import LONGEST_SAGA_US
-from amends._protocol.payloads.rules import field_rule
 from amends.v1.annotations_pb2 import PayloadValue
 from amends_coordinator.core.model.locks import MAX_LOCKS
 from amends_coordinator.definitions.errors import quote
-from amends_coordinator.definitions.protobuf.fields import PathError, field_shape, find_path
-from amends_coordinator.definitions.validation.durations import DurationRule
+from amends_coordinator.definitions.protobuf.fields import PathError, field_shape, find_path, rule_of
+from amends_coordinator.definitions.validation.durations import fill_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,10 +38,9 @@ def check_locks(definition: pb.SagaDefinition, input_type: Descriptor | None, vi
 
     if not has_timeout:
         definition.lock_timeout.CopyFrom(definition.timeout)
-    # Zero means that the saga does not wait. `DurationRule` would refuse it.
+    # Zero means that the saga does not wait. `fill_duration` would refuse it.
     elif definition.lock_timeout.seconds or definition.lock_timeout.nanos:
-        rule = DurationRule(path="lock_timeout", default_us=None, longest_us=LONGEST_SAGA_US)
-        rule.fill(definition.lock_timeout, violations, given=True)
+        fill_duration(definition, "lock_timeout", "", violations, longest_us=LONGEST_SAGA_US)
 
     for index, lock in enumerate(definition.locks):
         if not _NAME.fullmatch(lock.name):
@@ -65,8 +63,7 @@ def _field_problem(input_type: Descriptor, path: str) -> str:
     shape = field_shape(fields[-1])
     if shape.name not in _VALUE_TYPES or shape.form == "map":
         return f"{quote(path)} is of type {shape}; use a string, an integer or a list of them"
-    rule = field_rule(fields[-1])
-    if rule is not None and rule.value.format == PayloadValue.FORMAT_DECIMAL:
+    if rule_of(fields[-1]).value.format == PayloadValue.FORMAT_DECIMAL:
         return f"{quote(path)} is a Decimal, and 1.5 and 1.50 would be two locks; use a string or an integer"
     if any(field.GetOptions().debug_redact for field in fields):
         return f"{quote(path)} is redacted, but the value of a lock is no secret; lock an id instead"

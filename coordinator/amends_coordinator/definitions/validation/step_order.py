@@ -29,7 +29,6 @@ MAX_STEPS = 64
 class StepGraph:
     """The `steps` or `on_compensated` list, with the indices of each step's transitive dependencies."""
 
-    path: str
     steps: Sequence[pb.Step]
     ancestors: tuple[frozenset[int], ...]
 
@@ -37,25 +36,16 @@ class StepGraph:
         """Return the steps that have succeeded when this one starts."""
         return frozenset(self.steps[ancestor].name for ancestor in self.ancestors[index])
 
-
-@dataclass(frozen=True, slots=True)
-class StepOrder:
-    """The dependency graphs of a definition's two step lists."""
-
-    steps: StepGraph
-    on_compensated: StepGraph
-
     def is_forward_only(self, index: int) -> bool:
         """Return whether a step is never rejected: it is retriable, or read-only after the point of no return."""
-        graph = self.steps
-        kind = graph.steps[index].kind
-        points = _of_kind(graph.steps, pb.STEP_KIND_PIVOT) + _of_kind(graph.steps, pb.STEP_KIND_RETRIABLE)
-        follows_point = not graph.ancestors[index].isdisjoint(points)
+        kind = self.steps[index].kind
+        earlier_kinds = {self.steps[ancestor].kind for ancestor in self.ancestors[index]}
+        follows_point = not earlier_kinds.isdisjoint((pb.STEP_KIND_PIVOT, pb.STEP_KIND_RETRIABLE))
         return kind == pb.STEP_KIND_RETRIABLE or (kind == pb.STEP_KIND_READ_ONLY and follows_point)
 
 
-def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> StepOrder:
-    """Check the steps' names and their order, and fill in `kind` and `after`."""
+def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> tuple[StepGraph, StepGraph]:
+    """Check the steps' names and order, and fill in `kind` and `after`. Return the graphs of the two step lists."""
     first_use: dict[str, str] = {}
     for path, steps in (("steps", definition.steps), ("on_compensated", definition.on_compensated)):
         for index, step in enumerate(steps):
@@ -66,12 +56,10 @@ def fill_order(definition: pb.SagaDefinition, violations: ViolationList) -> Step
     for index, step in enumerate(definition.on_compensated):
         _fill_on_compensated_kind(step, f"on_compensated[{index}].kind", violations)
 
-    order = StepOrder(
-        steps=_fill_list("steps", definition.steps, first_use, violations),
-        on_compensated=_fill_list("on_compensated", definition.on_compensated, first_use, violations),
-    )
-    _check_kinds(order.steps, violations)
-    return order
+    forward = _fill_list("steps", definition.steps, first_use, violations)
+    on_compensated = _fill_list("on_compensated", definition.on_compensated, first_use, violations)
+    _check_kinds(forward, violations)
+    return forward, on_compensated
 
 
 def check_names(step: pb.Step, path: str, first_use: dict[str, str], violations: ViolationList) -> None:
@@ -129,7 +117,7 @@ def _fill_list(path: str, steps: Sequence[pb.Step], first_use: dict[str, str], v
         step.after[:] = [steps[predecessor].name for predecessor in sorted(direct)]
         # An empty `after` would get the default if the definition were resolved again.
         step.after_none = index > 0 and not direct
-    return StepGraph(path, steps, tuple(ancestors))
+    return StepGraph(steps, tuple(ancestors))
 
 
 def _direct(

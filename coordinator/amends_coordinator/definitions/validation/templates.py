@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, EncodeError
@@ -13,11 +11,10 @@ from amends._protocol.payloads.reading import has_value
 from amends._protocol.payloads.rules import (
     empty_scalar,
     field_name,
-    field_rule,
     may_generate_id,
     payload_form,
+    value_field,
 )
-from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.bindings.moves import clearer
 from amends_coordinator.definitions.bindings.python_targets import forwarded_binding, takes_json
 from amends_coordinator.definitions.bindings.sources import mentioned_fields, source_shape
@@ -25,7 +22,7 @@ from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import PayloadError, quote, unparsable
 from amends_coordinator.definitions.payloads.completion import check_field
 from amends_coordinator.definitions.protobuf.descriptors import message_class
-from amends_coordinator.definitions.protobuf.fields import SCALARS, PathError, Shape, mismatch
+from amends_coordinator.definitions.protobuf.fields import SCALARS, PathError, Shape, mismatch, rule_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,15 +38,13 @@ TYPE_URL_PREFIX = "type.googleapis.com/"
 _JSON_SCALARS = [Shape(form="single", name=name) for name in SCALARS.values() if name != "bytes"]
 
 
-@dataclass(slots=True)
 class Targets:
     """Tracks a template's bound fields, their parents and their oneofs, to detect overlaps."""
 
-    bound: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict[tuple[str, ...], int])
-    above: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict[tuple[str, ...], int])
-    members: dict[tuple[tuple[str, ...], str], dict[str, SourceField | None]] = dataclasses.field(
-        default_factory=dict[tuple[tuple[str, ...], str], "dict[str, SourceField | None]"]
-    )
+    def __init__(self) -> None:
+        self.bound: dict[tuple[str, ...], int] = {}
+        self.above: dict[tuple[str, ...], int] = {}
+        self.members: dict[tuple[tuple[str, ...], str], dict[str, SourceField | None]] = {}
 
     def clash(self, target: Target, index: int) -> str | None:
         """Record a target, and describe its overlap with an earlier one, if any."""
@@ -83,8 +78,9 @@ class Targets:
 
 def check_template(
     template: pb.MessageTemplate, target: Descriptor, scope: Scope, path: str, violations: ViolationList
-) -> None:
-    """Validate a template against its message type and canonicalize its literals."""
+) -> bool:
+    """Validate a template against its message type and canonicalize its literals. Return whether it is valid."""
+    earlier_count = len(violations)
     if template.HasField("literals"):
         _check_literals(template, target, f"{path}.literals", violations)
 
@@ -118,6 +114,8 @@ def check_template(
         if shape != Shape(form="single", name=target.full_name):
             violations.add(f"{path}.forwards_message", f"the bindings must copy the fields of one {target.full_name}")
 
+    return len(violations) == earlier_count
+
 
 def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
     """Report each literal that a Python class would refuse, and each field that it needs and nothing fills."""
@@ -131,7 +129,7 @@ def check_python_fields(template: pb.MessageTemplate, target: Descriptor, path: 
     bound = {binding.target.partition("[")[0] for binding in template.bindings}
 
     for field in target.fields:
-        rule = field_rule(field) or PayloadField()
+        rule = rule_of(field)
         is_optional = rule.nullable or field.is_repeated or rule.default_kind
         if field.name not in filled and not is_optional:
             violations.add(
@@ -162,7 +160,7 @@ def sort_bindings(template: pb.MessageTemplate) -> None:
 
 def _check_literals(template: pb.MessageTemplate, target: Descriptor, path: str, violations: ViolationList) -> None:
     literals = template.literals
-    if literals.type_url.rpartition("/")[2] != target.full_name:
+    if literals.TypeName() != target.full_name:
         violations.add(path, f"expected {target.full_name}, got {quote(literals.type_url)}")
         return
 
@@ -210,7 +208,7 @@ def check_required(template: pb.MessageTemplate, target: Descriptor, path: str, 
             wholes.append(f"{binding.target}.")
             bound.segments[-1].enter(bound.holder(built)).SetInParent()
         else:
-            bound.writer()(built, empty_scalar(bound.segments[-1].value_field))
+            bound.writer()(built, empty_scalar(value_field(bound.fields[-1])))
 
     for name in built.FindInitializationErrors():
         if not name.startswith(tuple(wholes)):

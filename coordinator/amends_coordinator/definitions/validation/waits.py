@@ -21,7 +21,7 @@ from amends_coordinator.definitions.bindings.targets import Target
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.definitions.protobuf.fields import find_path
 from amends_coordinator.definitions.protobuf.schema import Schema
-from amends_coordinator.definitions.validation.durations import DurationRule
+from amends_coordinator.definitions.validation.durations import fill_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -39,9 +39,7 @@ def is_wait_kind(step: pb.Step) -> bool:
 
 def check_wait(step: pb.Step, types: StepTypes, path: str, violations: ViolationList) -> None:
     """Validate the options of one step, before its timeout is filled."""
-    if step.HasField("sleep"):
-        rule = DurationRule(path=f"{path}.sleep", default_us=None, longest_us=LONGEST_SAGA_US)
-        rule.fill(step.sleep, violations, given=True)
+    fill_duration(step, "sleep", path, violations, longest_us=LONGEST_SAGA_US)
     if step.signal.continue_on_timeout and not step.signal.HasField("timeout"):
         violations.add(f"{path}.signal.timeout", "required with continue_on_timeout")
     if step.signal.single_answer and types.response is not None:

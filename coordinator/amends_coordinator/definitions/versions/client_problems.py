@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from amends._protocol.payloads.rules import class_rules, field_name
+from amends._protocol.payloads.rules import field_name
 from amends_coordinator.core.model.added_steps import CALL_ROLES, SIGNAL_ROLES
 from amends_coordinator.core.model.states import IntentState
-from amends_coordinator.definitions.versions.differences import changed_defaults, refused_differences
+from amends_coordinator.definitions.versions.differences import changed_defaults, is_other_type, refused_differences
 from amends_coordinator.definitions.versions.problems import Problem, source_of
 from amends_coordinator.definitions.versions.remaining_calls import ANSWERED
 
@@ -98,8 +98,7 @@ def _read_problems(
     written: Descriptor, read: Descriptor, subject: str, template: MessageTemplate | None = None
 ) -> Iterator[Problem]:
     """Compare a stored payload's type with the one that a client reads it as. `template` builds the payload."""
-    is_python = class_rules(written) is not None and class_rules(read) is not None
-    if not is_python and written.full_name != read.full_name:  # Only a Python class may have another name.
+    if is_other_type(written, read):
         yield Problem("", f"cannot read {subject}, because its type has changed from {written.name} to {read.name}")
         return
     for difference in refused_differences(written, read):

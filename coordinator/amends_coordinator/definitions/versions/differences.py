@@ -22,7 +22,6 @@ from amends._protocol.payloads.rules import (
     absence,
     class_rules,
     field_name,
-    field_rule,
     may_generate_id,
     payload_form,
     value_field,
@@ -31,6 +30,7 @@ from amends.v1.annotations_pb2 import PayloadField
 from amends_coordinator.definitions.errors import listing
 from amends_coordinator.definitions.payloads.wire import comparable
 from amends_coordinator.definitions.protobuf.descriptors import message_class
+from amends_coordinator.definitions.protobuf.fields import declared_field_name, rule_of
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
@@ -92,9 +92,8 @@ class Difference(NamedTuple):
 
     @property
     def field(self) -> str:
-        """The field as "Class.field". A message that only holds a union, tuple or collection is passed over."""
-        declared = [field for field in self.path if payload_form(field.containing_type) in (DATACLASS, MODEL)]
-        return field_name(declared[-1] if declared else self.path[-1])
+        """The field as "Class.field"."""
+        return declared_field_name(self.path)
 
     def __str__(self) -> str:
         choices = listing(sorted(self.choices))
@@ -140,6 +139,12 @@ class ClassPair(NamedTuple):
     written_path: Path = ()
     read_path: Path = ()
 
+    def common_fields(self) -> Iterator[tuple[FieldDescriptor, FieldDescriptor]]:
+        """Yield the written and the read version of each field that both have, in the reader's order."""
+        for read_field in self.read.fields:
+            if written_field := self.written.fields_by_number.get(read_field.number):
+                yield written_field, read_field
+
 
 def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
     """Yield each Python class of a reader with what it receives. Only the outermost message may be protobuf's own."""
@@ -158,6 +163,11 @@ def class_pairs(written: Descriptor, read: Descriptor) -> Iterator[ClassPair]:
                 written_path = (*pair.written_path, field)
                 read_path = (*pair.read_path, read_field)
                 pairs.append(ClassPair(written_type, read_type, written_path, read_path))
+
+
+def is_other_type(written: Descriptor, read: Descriptor) -> bool:
+    """Whether two types cannot be versions of each other. Only a Python class may have another name."""
+    return written.full_name != read.full_name and (class_rules(written) is None or class_rules(read) is None)
 
 
 def request_differences(written: Descriptor, code: Code, method: str, *, is_action: bool) -> Iterator[Difference]:
@@ -187,11 +197,7 @@ def refused_differences(written: Descriptor, read: Descriptor) -> Iterator[Diffe
 def changed_defaults(written: Descriptor, read: Descriptor) -> Iterator[str]:
     """Yield each field whose constant default differs, as "Class.field"."""
     for pair in class_pairs(written, read):
-        for read_field in pair.read.fields:
-            written_field = pair.written.fields_by_number.get(read_field.number)
-            if written_field is None:
-                continue
-
+        for written_field, read_field in pair.common_fields():
             written_rule = rule_of(written_field)
             read_rule = rule_of(read_field)
             inner = value_field(read_field).message_type
@@ -289,11 +295,6 @@ def _field_differences(path: Path, read: Descriptor, removed: Container[str]) ->
         yield Difference(Kind.RETYPED, path)
     else:
         yield Difference(Kind.REMOVED if field.name in removed else Kind.UNKNOWN, path)
-
-
-def rule_of(field: FieldDescriptor) -> PayloadField:
-    """Return the rule of a field, which is empty if it declares none."""
-    return field_rule(field) or PayloadField()
 
 
 def _absence(holder: Any, field: FieldDescriptor) -> Absence | None:

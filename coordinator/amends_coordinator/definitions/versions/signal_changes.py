@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from amends._protocol.definitions.step_forms import Form, form_of
 from amends._protocol.definitions.waits import answer_fields
-from amends._protocol.payloads.rules import class_rules, field_name
+from amends._protocol.payloads.rules import field_name
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.definitions.compiled import calls_of
 from amends_coordinator.definitions.payloads.constraints import is_stricter
 from amends_coordinator.definitions.plans import plan_of
-from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols
-from amends_coordinator.definitions.protobuf.descriptors import reachable_types
+from amends_coordinator.definitions.protobuf.compatibility import conflicts, participant_symbols, reachable_symbols
+from amends_coordinator.definitions.protobuf.fields import rule_of
 from amends_coordinator.definitions.protobuf.schema import Schema
 from amends_coordinator.definitions.versions.differences import (
     changed_defaults,
     class_pairs,
+    is_other_type,
     refused_differences,
-    rule_of,
 )
 
 if TYPE_CHECKING:
@@ -101,8 +101,7 @@ def _waits(
 
 def _type_changes(old: _Wait, new: _Wait) -> Iterator[str]:
     """Name what one version would refuse or misread in a signal of the other's type."""
-    is_python = class_rules(old.message) is not None and class_rules(new.message) is not None
-    if not is_python and old.message.full_name != new.message.full_name:
+    if is_other_type(old.message, new.message):
         yield f"its type, from {old.message.full_name} to {new.message.full_name}"
         return
 
@@ -111,9 +110,7 @@ def _type_changes(old: _Wait, new: _Wait) -> Iterator[str]:
     yield from changed_defaults(new.message, old.message)  # A sender of JSON may omit the field.
 
     # The comparisons above skip protobuf messages.
-    names = {message.full_name for message in reachable_types(new.message)}
-    symbols = participant_symbols(new.definition.descriptors)
-    sent_types = {name: symbols[name] for name in names & symbols.keys()}
+    sent_types = reachable_symbols(participant_symbols(new.definition.descriptors), new.message)
     stored_types = {old.definition.version: participant_symbols(old.definition.descriptors)}
     yield from conflicts(stored_types, sent_types, kind="version")
 
@@ -121,10 +118,7 @@ def _type_changes(old: _Wait, new: _Wait) -> Iterator[str]:
 def _refused_fields(written: Descriptor, read: Descriptor) -> Iterator[str]:
     yield from (difference.field for difference in refused_differences(written, read))
     for pair in class_pairs(written, read):
-        for field in pair.read.fields:
-            sent = pair.written.fields_by_number.get(field.number)
-            if sent is None:
-                continue
+        for sent, field in pair.common_fields():
             needs_value = rule_of(sent).default_kind and not rule_of(field).default_kind
             if needs_value or is_stricter(rule_of(field), rule_of(sent)):
                 yield field_name(field)
