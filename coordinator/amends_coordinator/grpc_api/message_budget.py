@@ -17,7 +17,6 @@ import asyncio
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -79,14 +78,14 @@ def request_age_s() -> float:
     return 0.0 if arrival_s is None else asyncio.get_running_loop().time() - arrival_s
 
 
-@dataclass(slots=True, weakref_slot=True)
 class _Connection:
-    """The calls of one peer that are not read yet. `progress_s` is when a large request last arrived or got memory."""
+    """The calls of one peer that are not read yet."""
 
-    reads: dict[object, float] = field(default_factory=dict[object, float])  # when each began, oldest first
-    unread: asyncio.Lock = field(default_factory=asyncio.Lock)
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
-    progress_s: float = 0.0
+    def __init__(self) -> None:
+        self.reads: dict[object, float] = {}  # when each began, oldest first
+        self.unread = asyncio.Lock()
+        self.changed = asyncio.Event()
+        self.progress_s = 0.0  # when a large request last arrived or got memory
 
 
 class RequestBudget:

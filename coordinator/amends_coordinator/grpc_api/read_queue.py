@@ -10,7 +10,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.errors import require_saga
 from amends_coordinator.grpc_api.message_budget import SMALL_BYTES
 from amends_coordinator.grpc_api.saga_encoding import approximate_bytes
 from amends_coordinator.ports.ledger import LedgerUnavailableError
@@ -78,16 +78,12 @@ class ReadQueue:
         while True:
             reservation = await self._budget.reserve(size_bytes)
             try:
-                stored = await self._ledger.load_outline(saga_id)
+                return reservation, require_saga(saga_id, await self._ledger.load_outline(saga_id))
             except LedgerUnavailableError:
                 if not retries:
                     raise
                 reservation.end()
                 await asyncio.sleep(RELOAD_DELAY_S)
-                continue
-            if stored is None:
-                raise SagaNotFoundError(saga_id)
-            return reservation, stored
 
 
 def version_key(stored: StoredSaga) -> tuple[object, ...]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from typing import TYPE_CHECKING, TypeVar
 
@@ -12,9 +11,9 @@ from amends._protocol.definitions.waits import LONGEST_SAGA_US
 from amends._protocol.metadata import LABEL_COUNT_LIMIT, LABEL_KEY, LABEL_VALUE_LIMIT, SAGA_ID, metadata_problems
 from amends_coordinator.core.model.added_steps import CLIENT_PREFIX
 from amends_coordinator.core.model.ids import DeadLetterId, DefinitionVersion, Instant, SagaId
-from amends_coordinator.definitions.errors import Violation, quote
+from amends_coordinator.definitions.errors import Violation, ViolationsError, quote
 from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, has_too_many_entries
-from amends_coordinator.definitions.validation.durations import readable
+from amends_coordinator.definitions.validation.durations import has_valid_nanos, readable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -23,6 +22,8 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
+
+    from amends_coordinator.grpc_api.handlers import Context
 
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 VERSION = re.compile(r"[0-9a-f]{16}")
@@ -49,12 +50,8 @@ _BAD_PAGE = "is not a page token of this list; leave it empty for the first page
 T = TypeVar("T")
 
 
-class InvalidRequestError(Exception):
+class InvalidRequestError(ViolationsError):
     """The request has invalid fields. Nothing was stored."""
-
-    def __init__(self, faults: tuple[Violation, ...]) -> None:
-        super().__init__("; ".join(f"{fault.path}: {fault.description}" for fault in faults))
-        self.faults = faults
 
 
 class Checks:
@@ -95,12 +92,12 @@ class Checks:
             self.fault(path, f"has {len(value)} characters; at most {LETTER_ID_LIMIT}")
         return DeadLetterId(self.without_nul(path, value))
 
-    def free_text(self, path: str, value: str, *, limit_bytes: int) -> str:
+    def free_text(self, path: str, value: str, *, limit_bytes: int) -> None:
         """Check optional free-form text."""
         size = len(value.encode())
         if size > limit_bytes:
             self.fault(path, f"has {size} bytes; at most {limit_bytes}")
-        return self.without_nul(path, value)
+        self.without_nul(path, value)
 
     def without_nul(self, path: str, value: str) -> str:
         """Reject NUL on every database, because PostgreSQL can neither store nor compare it."""
@@ -138,14 +135,13 @@ class Checks:
             for problem in metadata_problems(metadata):
                 self.fault(path, problem)
 
-    def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int, expected_type: str = "") -> AnyMessage:
+    def payload(self, path: str, payload: AnyMessage, *, limit_bytes: int, expected_type: str = "") -> None:
         if not payload.type_url:
             hint = expected_type and f', {{"@type": "type.googleapis.com/{expected_type}"}} with its fields'
             self.fault(path, f"is required: an Any of the definition's input type{hint}")
-        elif not FULL_NAME.fullmatch(type_name(payload)):
+        elif not FULL_NAME.fullmatch(payload.TypeName()):
             self.fault(f"{path}.type_url", f"{quote(payload.type_url)} is not type.googleapis.com/FULL_NAME")
         self.size(path, len(payload.value), limit_bytes=limit_bytes)
-        return payload
 
     def size(self, path: str, size: int, *, limit_bytes: int) -> None:
         if size > limit_bytes:
@@ -179,8 +175,8 @@ class Checks:
         return seconds
 
     def timeout_us(self, path: str, timeout: Duration, longest_us: int = LONGEST_SAGA_US) -> int:
-        micros = timeout.seconds * 1_000_000 + timeout.nanos // 1_000
-        if abs(timeout.nanos) >= NANOS_PER_SECOND or timeout.seconds * timeout.nanos < 0:
+        micros = timeout.ToMicroseconds()
+        if not has_valid_nanos(timeout):
             self.fault(path, _BAD_DURATION)
         elif not 1_000 <= micros <= longest_us:
             self.fault(path, f"must be from 1 ms to {readable(longest_us)}, got {micros / 1e6:g} s")
@@ -190,9 +186,7 @@ class Checks:
         """Allow only HOST:PORT, so that a registration can make the coordinator open nothing but a TCP connection."""
         if not address:
             self.fault(path, "is required, for example '10.0.0.7:7101'")
-            return address
-        match = ADDRESS.fullmatch(address)
-        if not match or not 1 <= int(match["port"]) <= 65_535:
+        elif not is_address(address):
             self.fault(path, f"{quote(address)} is not HOST:PORT, for example '10.0.0.7:7101'")
         return address
 
@@ -214,15 +208,15 @@ class Checks:
         if not FIRST_SECOND <= stamp.seconds <= LAST_SECOND or not 0 <= stamp.nanos < NANOS_PER_SECOND:
             self.fault(path, "is not a valid timestamp: the year must be 1 to 9999 and nanos 0 to 999,999,999")
             return Instant(0)
-        return Instant(stamp.seconds * 1_000_000 + stamp.nanos // 1_000)
+        return Instant(stamp.ToMicroseconds())
 
     def stalled_us(self, path: str, duration: Duration) -> int:
-        if abs(duration.nanos) >= NANOS_PER_SECOND or duration.seconds * duration.nanos < 0:
+        if not has_valid_nanos(duration):
             self.fault(path, _BAD_DURATION)
         elif not (0, 0) <= (duration.seconds, duration.nanos) <= (STALLED_LIMIT_S, 0):
             self.fault(path, f"must be from 0 to {STALLED_LIMIT_S} s (ten years), got {duration.seconds} s")
         else:
-            return duration.seconds * 1_000_000 + duration.nanos // 1_000
+            return duration.ToMicroseconds()
         return 0
 
     def saga_page_token(self, path: str, token: str, fingerprint: str) -> tuple[Instant, SagaId] | None:
@@ -258,8 +252,15 @@ class Checks:
         return name
 
 
-def type_name(payload: AnyMessage) -> str:
-    return payload.type_url.rpartition("/")[2]
+def is_address(text: str) -> bool:
+    """Whether a text is HOST:PORT, with a valid port."""
+    match = ADDRESS.fullmatch(text)
+    return match is not None and 1 <= int(match["port"]) <= 65_535
+
+
+def header_values(context: Context, name: str) -> list[str]:
+    """Return the values of one key in a call's metadata."""
+    return [str(value) for key, value in context.invocation_metadata() or () if key == name]
 
 
 def page_token(position: tuple[object, ...] | None) -> str:
@@ -280,5 +281,5 @@ def _decoded(token: str) -> str:
     padding = "=" * (-len(token) % 4)
     try:
         return base64.b64decode(token + padding, altchars=b"-_", validate=True).decode("ascii")
-    except (binascii.Error, ValueError):
+    except ValueError:
         return ""

@@ -17,7 +17,13 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from amends.v1 import saga_service_pb2 as pb
 from amends_coordinator.grpc_api.dependencies import ApiSettings
-from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker, service_handler, with_deferred_read
+from amends_coordinator.grpc_api.handlers import (
+    RequestBoundary,
+    RequestTracker,
+    method_handler,
+    service_handler,
+    with_deferred_read,
+)
 from amends_coordinator.grpc_api.server import (
     PAYLOAD_METHODS,
     PUBLIC_SERVICES,
@@ -230,15 +236,12 @@ async def test_ipv6_loopback(served: Served) -> None:
 
 
 def test_misspelt_servicer_method_raises() -> None:
-
-    class Misspelt:
-        async def StartSga(self) -> None:
-            """Never called."""
+    methods = {name.replace("StartSaga", "StartSga"): print for name in SAGA_SERVICE.methods_by_name}
 
     async def build() -> None:
-        service_handler(SAGA_SERVICE, Misspelt(), RequestBoundary(RequestTracker(), Telemetry()))
+        service_handler(SAGA_SERVICE, SimpleNamespace(**methods), RequestBoundary(RequestTracker(), Telemetry()))
 
-    with pytest.raises(TypeError, match="StartSga"):
+    with pytest.raises(AttributeError, match="StartSaga"):
         asyncio.run(build())
 
 
@@ -271,8 +274,7 @@ async def test_faulty_handler_never_ends_as_ok(method: str, fault: str) -> None:
 
     boundary = RequestBoundary(RequestTracker(), Telemetry())
     name = f"{SAGA_SERVICE.full_name}/{method}"
-    handlers = service_handler(SAGA_SERVICE, SimpleNamespace(**{method: handle}), boundary)
-    handler = handlers.service(SimpleNamespace(method=f"/{name}"))
+    handler = method_handler(SAGA_SERVICE.methods_by_name[method], handle, boundary)
     if name in PAYLOAD_METHODS:
         handler = with_deferred_read(name, handler, boundary)
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SAGA_SERVICE.full_name, {method: handler})])
@@ -303,7 +305,7 @@ async def test_write_to_a_client_that_has_left_is_no_internal_error() -> None:
         async def abort_with_status(self, status):
             pytest.fail(f"the call was refused with {status.code}")
 
-    handlers = service_handler(SAGA_SERVICE, Watching(), RequestBoundary(RequestTracker(), Telemetry()))
-    handler = handlers.service(SimpleNamespace(method=f"/{SAGA_SERVICE.full_name}/WatchSaga"))
+    boundary = RequestBoundary(RequestTracker(), Telemetry())
+    handler = method_handler(SAGA_SERVICE.methods_by_name["WatchSaga"], Watching().WatchSaga, boundary)
     with pytest.raises(asyncio.CancelledError):
         await handler.unary_stream(b"", Left())

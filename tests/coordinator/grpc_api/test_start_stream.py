@@ -16,6 +16,8 @@ from amends.v1 import saga_pb2
 from amends.v1.saga_service_pb2 import GetSagaRequest, StartSagaRequest, StartSagaResponse
 from amends_coordinator.grpc_api.handlers import RequestBoundary, RequestTracker
 from amends_coordinator.grpc_api.servicers import start_stream
+from amends_coordinator.grpc_api.servicers.reading import SagaReader
+from amends_coordinator.grpc_api.servicers.saga_service import SagaService
 from amends_coordinator.grpc_api.servicers.start_stream import StartStreams
 from amends_coordinator.grpc_api.servicers.starting import StartHandler
 from amends_coordinator.ports.ledger import LedgerUnavailableError
@@ -308,10 +310,10 @@ class Bounded(NamedTuple):
 async def bounded(served: Served, *, capacity: int) -> AsyncGenerator[Bounded]:
     telemetry = Counting()
     starts = StartHandler(served.dependencies)
+    sagas = SagaService(served.dependencies, SagaReader(served.dependencies), starts)
+    streams = StartStreams(starts, RequestBoundary(RequestTracker(), telemetry), saga_service=sagas, capacity=capacity)
     server = grpc.aio.server()
-    server.add_generic_rpc_handlers(
-        [StartStreams(starts, RequestBoundary(RequestTracker(), telemetry), capacity=capacity).handler()]
-    )
+    server.add_generic_rpc_handlers([streams.handler()])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:

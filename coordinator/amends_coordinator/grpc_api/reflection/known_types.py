@@ -52,17 +52,15 @@ class KnownTypes:
         *,
         registry: Registry,
         ledger: Ledger,
-        capacity: int = CAPACITY,
         principal: Principal | None = None,
     ) -> None:
         self._own_files = own
         self._registry = registry
         self._ledger = ledger
-        self._capacity = capacity
         self._principal = principal
         self._views: LRUCache[object, KnownTypes] = LRUCache(VIEWS)
         # FIFO order is registration order, which decides both eviction and merge priority.
-        self._definitions: FIFOCache[tuple[str, frozenset[str]], TypeSource] = FIFOCache(capacity)
+        self._definitions: FIFOCache[tuple[str, frozenset[str]], TypeSource] = FIFOCache(CAPACITY)
         self._read: set[tuple[str, DefinitionVersion]] = set()
         self._merged: TypeIndex | None = None
         self._merged_sources: list[TypeSource] = []
@@ -80,7 +78,6 @@ class KnownTypes:
                 self._own_files,
                 registry=self._registry,
                 ledger=self._ledger,
-                capacity=self._capacity,
                 principal=principal,
             )
         return self._views[key]
@@ -149,7 +146,7 @@ class KnownTypes:
         # Usually nothing is new and definitions are large, so probe with a single row. That does not work with several
         # nodes, whose registrations may commit out of order.
         limit = 1 if self._read and not self._ledger.shared else PAGE_SIZE
-        while len(unread) < self._capacity:
+        while len(unread) < CAPACITY:
             page = await self._ledger.list_definitions(limit=limit, before=before)
             fresh = [stored for stored in page.definitions if (stored.name, stored.version) not in self._read]
             for stored in fresh:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import importlib
 from functools import cache
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import grpc
+from google.protobuf import text_format
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.message import DecodeError
 
@@ -25,10 +26,8 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
 
     from amends_coordinator.definitions.protobuf.type_index import TypeIndex
+    from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
-
-    # Any: requests and responses are bytes, which grpcio's stubs do not allow.
-    Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 # Any: grpcio-reflection ships no types.
 _messages: Any = importlib.import_module("grpc_reflection.v1alpha.reflection_pb2")
@@ -151,18 +150,7 @@ def _collect(file: FileDescriptor, files_by_name: dict[str, FileDescriptorProto]
 
 def _v1_file(alpha: FileDescriptorProto) -> FileDescriptorProto:
     """Derive the v1 file from v1alpha, because grpcio does not ship it."""
-    file = FileDescriptorProto()
-    file.CopyFrom(alpha)
+    text = text_format.MessageToString(alpha).replace("v1alpha", "v1")
+    file = text_format.Parse(text, FileDescriptorProto())
     file.ClearField("options")
-    file.name = alpha.name.replace("v1alpha", "v1")
-    file.package = "grpc.reflection.v1"
-
-    for message in file.message_type:
-        for field in message.field:
-            if field.type_name:  # Strict clients reject a scalar field with a type name, even an empty one.
-                field.type_name = field.type_name.replace(alpha.package, file.package)
-    for service in file.service:
-        for method in service.method:
-            method.input_type = method.input_type.replace(alpha.package, file.package)
-            method.output_type = method.output_type.replace(alpha.package, file.package)
     return file

@@ -10,8 +10,7 @@ from __future__ import annotations
 import math
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.descriptor import FieldDescriptor
@@ -20,8 +19,8 @@ from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from amends_coordinator.definitions.errors import DescriptorError
-from amends_coordinator.definitions.protobuf.descriptors import message_class, reachable_types
 from amends_coordinator.definitions.protobuf.fields import field_values
+from amends_coordinator.definitions.validation.durations import has_valid_nanos
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -65,34 +64,13 @@ def wrap_unconvertible(payload: AnyMessage, value: bytes, schema: Schema) -> byt
     return BytesValue(value=value).SerializeToString()
 
 
-class _Reader(NamedTuple):
-    parse: Callable[[bytes], Message]
-    needs_check: bool
-
-
-_readers: WeakKeyDictionary[Schema, dict[str, _Reader]] = WeakKeyDictionary()
-"""Cached, because inspecting a type takes longer than checking most payloads."""
-
-
-def _reader(type_name: str, schema: Schema) -> _Reader:
-    readers = _readers.get(schema)
-    if readers is None:
-        readers = _readers[schema] = {}
-    reader = readers.get(type_name)
-    if reader is None:
-        descriptor = schema.message(type_name)
-        needs_check = any(map(_needs_json_check, reachable_types(descriptor)))
-        reader = readers[type_name] = _Reader(message_class(descriptor).FromString, needs_check)
-    return reader
-
-
 def _can_be_shown(type_url: str, value: bytes, schema: Schema) -> bool:
     try:
-        reader = _reader(type_url.rpartition("/")[2], schema)
-        message = reader.parse(value)
+        kind, needs_check = schema.inspect(type_url.rpartition("/")[2], _needs_json_check)
+        message = kind.FromString(value)
     except (DecodeError, DescriptorError):
         return False
-    return not reader.needs_check or _fits_json(message, schema)
+    return not needs_check or _fits_json(message, schema)
 
 
 def _needs_json_check(descriptor: Descriptor) -> bool:
@@ -113,7 +91,8 @@ def _fits_json(message: Message, schema: Schema) -> bool:
         if current.DESCRIPTOR.full_name == ANY:
             try:
                 with suppress(DescriptorError):  # The content of an unknown type is shown as bytes.
-                    pending.append(_reader(current.type_url.rpartition("/")[2], schema).parse(current.value))
+                    kind, _ = schema.inspect(current.type_url.rpartition("/")[2], _needs_json_check)
+                    pending.append(kind.FromString(current.value))
             except DecodeError:
                 return False
 
@@ -133,8 +112,7 @@ def _is_timestamp(time: Any) -> bool:
 
 
 def _is_duration(span: Any) -> bool:
-    in_range = abs(span.seconds) <= _LONGEST_S and abs(span.nanos) < _NANOS_PER_S
-    return bool(in_range and span.seconds * span.nanos >= 0)
+    return abs(span.seconds) <= _LONGEST_S and has_valid_nanos(span)
 
 
 def _is_value(value: Any) -> bool:

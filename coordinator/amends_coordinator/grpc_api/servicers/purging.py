@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
-from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.errors import require_saga
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
@@ -18,9 +18,7 @@ async def purge_saga(
     ledger: Ledger, commands: SagaCommands, saga_id: SagaId, actor: Actor, *, validate_only: bool
 ) -> bool:
     """Return whether this request has purged the saga, or would. Safe to cancel and to repeat."""
-    stored = await ledger.load_steps(saga_id, ())
-    if stored is None:
-        raise SagaNotFoundError(saga_id)
+    stored = require_saga(saga_id, await ledger.load_steps(saga_id, ()))
     if stored.purged is not None:
         return False
 

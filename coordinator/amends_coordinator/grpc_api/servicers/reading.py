@@ -21,7 +21,7 @@ from amends_coordinator.core.model.states import ACTION, RUNNING
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.engine.reruns import shown_rerun_id
 from amends_coordinator.grpc_api.child_locks import waiting_descendant
-from amends_coordinator.grpc_api.errors import SagaNotFoundError
+from amends_coordinator.grpc_api.errors import require_saga
 from amends_coordinator.grpc_api.given_up import given_up_ids
 from amends_coordinator.grpc_api.mapping import (
     basic_view,
@@ -40,8 +40,7 @@ from amends_coordinator.grpc_api.response_size import (
     payload_response,
 )
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder, approximate_bytes, summary_bytes
-from amends_coordinator.grpc_api.validation import Checks
-from amends_coordinator.ports.engine import UnknownSagaError
+from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
 from amends_coordinator.sizes import WATCH_MESSAGES_BYTES
 
 if TYPE_CHECKING:
@@ -202,17 +201,19 @@ class SagaReader:
     async def _check_awaited_step(self, saga_id: SagaId, step: StepName) -> None:
         """Refuse a wait that could never return a response. A driver may add any step later."""
         stored = require_saga(saga_id, await self._runner.wait(saga_id, timeout_s=0))
+        if stored.saga.session is not None or stored.purged is not None:
+            return
+
         plan = stored.saga.plan
-        checks = Checks()
-        if stored.saga.session is None and stored.purged is None:
-            names = [forward_step.name for forward_step in plan.steps]
-            declared = plan.by_name[declared_name(step)] if declared_name(step) in names else None
-            is_item = "." in step
-            if declared is None:
-                checks.fault("step", f"the saga has no forward step {quote(step)}; it has {', '.join(names[:20])}")
-            elif isinstance(declared.form, ForEachPlan) != is_item:
-                checks.fault("step", f"only an item of a fan-out has a response, and is named {declared.name}.N")
-        checks.raise_if_any()
+        names = [forward_step.name for forward_step in plan.steps]
+        name = declared_name(step)
+        if name not in names:
+            problem = f"the saga has no forward step {quote(step)}; it has {', '.join(names[:20])}"
+            raise InvalidRequestError.at("step", problem)
+
+        is_item = "." in step
+        if isinstance(plan.by_name[name].form, ForEachPlan) != is_item:
+            raise InvalidRequestError.at("step", f"only an item of a fan-out has a response, and is named {name}.N")
 
     async def _write_result(
         self, message: IntentMessage, stored: StoredSaga, definition: CompiledDefinition, step: StepName
@@ -239,31 +240,28 @@ class SagaReader:
         definition: CompiledDefinition | None = None
         limit_bytes = self._limit_bytes(context)
         async with aclosing(self._runner.watch(saga_id, known_version=sent_version)) as changes:
-            try:
-                async for stored in changes:
-                    if is_basic:
-                        data = await self._basic_response(stored)
-                        del stored  # a slow client must not keep a large saga in memory
-                        yield data
-                        continue
+            async for stored in changes:
+                if is_basic:
+                    data = await self._basic_response(stored)
+                    del stored  # a slow client must not keep a large saga in memory
+                    yield data
+                    continue
 
-                    if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
-                        queued = self._queue.reserve(stored, _whole_bytes(stored), retries=True)
-                        del stored  # the read may wait for memory, and must not hold the saga meanwhile
-                        reservation, stored = await queued  # noqa: PLW2901 - a later version replaces it
-                        # Loaded once: it never changes, and a ledger outage must not end the stream.
-                        definition = definition or await self._definitions.of(stored)
-                        rerun_part = await self._rerun_part(stored.saga)
-                        sent_version, data = await self._watch_message(
-                            stored, definition, limit_bytes - len(rerun_part), request.allow_outline
-                        )
-                        reservation.start_sending()
-                        yield data + rerun_part
-                        reservation.end()
-                        del data  # an idle watch must not keep its last message in memory
-                    del stored  # an idle watch must not keep a large saga in memory
-            except UnknownSagaError:
-                raise SagaNotFoundError(saga_id) from None
+                if definition is None or stored.version > sent_version:  # `_encode` may have been ahead
+                    queued = self._queue.reserve(stored, _whole_bytes(stored), retries=True)
+                    del stored  # the read may wait for memory, and must not hold the saga meanwhile
+                    reservation, stored = await queued  # noqa: PLW2901 - a later version replaces it
+                    # Loaded once: it never changes, and a ledger outage must not end the stream.
+                    definition = definition or await self._definitions.of(stored)
+                    rerun_part = await self._rerun_part(stored.saga)
+                    sent_version, data = await self._watch_message(
+                        stored, definition, limit_bytes - len(rerun_part), request.allow_outline
+                    )
+                    reservation.start_sending()
+                    yield data + rerun_part
+                    reservation.end()
+                    del data  # an idle watch must not keep its last message in memory
+                del stored  # an idle watch must not keep a large saga in memory
 
     async def whole(self, stored: StoredSaga) -> tuple[StoredSaga, CompiledDefinition]:
         """Reserve the memory for a response with all of a saga's payloads, and load those that an outline lacks."""
@@ -371,12 +369,6 @@ def _step_bytes(stored: StoredSaga, step: StepName | None) -> int:
 
 def _step_of(payload_name: str) -> StepName:
     return StepName(payload_name.partition("/")[0])
-
-
-def require_saga(saga_id: SagaId, stored: StoredSaga | None) -> StoredSaga:
-    if stored is None:
-        raise SagaNotFoundError(saga_id)
-    return stored
 
 
 def _whole_bytes(stored: StoredSaga) -> int:

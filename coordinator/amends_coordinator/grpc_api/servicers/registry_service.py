@@ -77,7 +77,7 @@ class RegistryService:
             faults = tuple(Violation(f"connection.{path}", description) for path, description in error.faults.items())
             raise InvalidRequestError(faults) from error
         except (DescriptorError, UnclearServicesError) as error:
-            raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
+            raise InvalidRequestError.at("descriptors", str(error)) from error
 
         lease = Duration()
         lease.FromMicroseconds(self._registry.lease_us)
@@ -131,15 +131,15 @@ class RegistryService:
             check = CodeCheck(code, request.name, self._registry, may_see, declared)
             if check.candidates:
                 fault = f"no participant has had these services; name the one that will: {listing(check.candidates)}"
-                raise InvalidRequestError((Violation("name", f"{fault}, or a new one (--participant)"),))
+                raise InvalidRequestError.at("name", f"{fault}, or a new one (--participant)")
             if check.owners and is_viewer:  # a participant's grant has already confirmed its name
                 fault = f"no participant is named {request.name}; these services belong to {listing(check.owners)}"
-                raise InvalidRequestError((Violation("name", f"{fault} (--participant)"),))
+                raise InvalidRequestError.at("name", f"{fault} (--participant)")
 
             try:
                 incompatibilities = await check.run(self._ledger, self._catalog)
             except DescriptorError as error:
-                raise InvalidRequestError((Violation("output_descriptors", str(error)),)) from error
+                raise InvalidRequestError.at("output_descriptors", str(error)) from error
         return pb.ListIncompatibilitiesResponse(incompatibilities=incompatibilities[:MAX_INCOMPATIBILITIES])
 
     def _code(self, request: pb.ListIncompatibilitiesRequest) -> Code:
@@ -153,7 +153,7 @@ class RegistryService:
             load_services(request.descriptors, services)
             return Code(describe_code(services, request.descriptors, request.payload_classes))
         except (DescriptorError, UndescribedServicesError) as error:
-            raise InvalidRequestError((Violation("descriptors", str(error)),)) from error
+            raise InvalidRequestError.at("descriptors", str(error)) from error
 
     def _declared_sagas(self, request: pb.ListIncompatibilitiesRequest) -> dict[str, DeclaredSaga]:
         checks = Checks()

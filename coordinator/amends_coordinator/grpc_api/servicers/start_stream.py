@@ -31,7 +31,6 @@ from amends._protocol.batching import CAPACITY, FRAME_BYTES, MAX_STREAM_BYTES, D
 from amends.internal.v1alpha1 import start_service_pb2 as pb
 from amends.v1 import saga_service_pb2 as api
 from amends_coordinator.auth.caller import current_caller
-from amends_coordinator.definitions.errors import Violation
 from amends_coordinator.grpc_api.handlers import parse_request
 from amends_coordinator.grpc_api.message_budget import SMALL_BYTES
 from amends_coordinator.grpc_api.response_size import to_bytes
@@ -76,14 +75,14 @@ _Work: TypeAlias = "Callable[[], Awaitable[Message | bytes]]"
 
 
 class StartStreams:
-    """Serves the streams of all clients. Without `saga_service`, they carry only starts."""
+    """Serves the streams of all clients."""
 
     def __init__(
         self,
         starts: StartHandler,
         boundary: RequestBoundary,
         *,
-        saga_service: SagaService | None = None,
+        saga_service: SagaService,
         admit: Admit | None = None,
         capacity: int = CAPACITY,
     ) -> None:
@@ -137,8 +136,7 @@ class _Stream(ServerStream[_Result]):
 
     async def run(self) -> None:
         """Send the handshake, then exchange frames. Raises `InvalidRequestError` for a malformed frame."""
-        hello = pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=self._capacity)
-        hello.client_driven = self._shared.saga_service is not None
+        hello = pb.OpenStartsResponse(frame_version=pb.FRAME_VERSION_1, capacity=self._capacity, client_driven=True)
         await self._serve(hello.SerializeToString(), self._boundary.tracker.closed)
 
     async def _receive(self, data: bytes) -> None:
@@ -156,7 +154,7 @@ class _Stream(ServerStream[_Result]):
         start_id = message.start_id
         if start_id in self._in_flight or message.timeout_ms < 1:
             fault = f"start {start_id} is already in flight or has no timeout; send a new id and a timeout"
-            raise InvalidRequestError((Violation("starts", fault),))
+            raise InvalidRequestError.at("starts", fault)
 
         # The fields are copied, because a reference to one would keep the whole frame in memory.
         data = message.request
@@ -192,13 +190,12 @@ class _Stream(ServerStream[_Result]):
                 return None
 
         self._received_bytes += message.ByteSize()
-        is_served = self._shared.saga_service is not None and message.method in DRIVER_METHODS
         if descriptors is not None and self._received_bytes <= RECEIVED_BYTES:
             # A waiting request keeps its descriptors in memory, even after the cache has evicted them.
             if descriptors.digest not in self._used_digests:
                 self._received_bytes += _entry_bytes(descriptors)
             self._used_digests.add(descriptors.digest)
-        if not is_served or self._received_bytes > RECEIVED_BYTES:
+        if message.method not in DRIVER_METHODS or self._received_bytes > RECEIVED_BYTES:
             # An empty result makes the client repeat the request as a unary call.
             self._put(_Result(message.start_id), 0)
             return None

@@ -10,7 +10,7 @@ from amends._protocol.metadata import RESERVED_HEADERS, RESERVED_PREFIXES
 from amends_coordinator.definitions.errors import quote
 from amends_coordinator.engine.registry.connections import connection_of
 from amends_coordinator.engine.registry.static_participants import StaticRequest
-from amends_coordinator.grpc_api.validation import ADDRESS, NAME
+from amends_coordinator.grpc_api.validation import ADDRESS, NAME, is_address
 from amends_coordinator.ports.connections import SECRET_NAME
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from amends.v1 import registry_service_pb2 as pb
     from amends_coordinator.grpc_api.validation import Checks
 
-DNS_SCHEMES = ("dns:///", "dns:")
+DNS_SCHEME = re.compile(r"\Adns:(///)?")
 
 SERVER_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._:-]{0,251}[A-Za-z0-9])?")
 HEADER_KEY = re.compile(r"[A-Za-z0-9_.-]{1,128}")
@@ -57,15 +57,12 @@ def _check_target(checks: Checks, target: str) -> None:
     path = "connection.target"
     if not target:
         checks.fault(path, "is required, for example 'bank.example:443'")
-        return
-    match = _address_in(target)
-    if not match or not 1 <= int(match["port"]) <= 65_535:
+    elif not is_address(_address_in(target)):
         checks.fault(path, f"{quote(target)} is not HOST:PORT or dns:///HOST:PORT, for example 'bank.example:443'")
 
 
-def _address_in(target: str) -> re.Match[str] | None:
-    scheme = next((scheme for scheme in DNS_SCHEMES if target.startswith(scheme)), "")
-    return ADDRESS.fullmatch(target[len(scheme) :])
+def _address_in(target: str) -> str:
+    return DNS_SCHEME.sub("", target)
 
 
 def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
@@ -93,8 +90,8 @@ def _check_tls(checks: Checks, connection: pb.StaticConnection) -> None:
 
 def _is_on_this_machine(target: str) -> bool:
     """An invalid target counts, because it has a fault of its own."""
-    match = _address_in(target)
-    return match is None or is_loopback(match[0].rpartition(":")[0])
+    address = _address_in(target)
+    return not ADDRESS.fullmatch(address) or is_loopback(address.rpartition(":")[0])
 
 
 def _check_headers(checks: Checks, headers: Mapping[str, str]) -> None:
