@@ -8,6 +8,7 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from functools import partial
 from types import NoneType
 from typing import Any, TypeVar
@@ -315,7 +316,11 @@ async def run_to_completion(work: Coroutine[Any, Any, T], *, name: str) -> T:
 async def wait_uninterrupted(work: asyncio.Future[T]) -> None:
     """Wait for `work`, ignoring further cancellations."""
     while not work.done():
-        try:
+        with suppress(asyncio.CancelledError):
             await asyncio.wait([work])
-        except asyncio.CancelledError:
-            continue
+
+
+def is_cancelling() -> bool:
+    """Return whether the current task has been cancelled, as opposed to something that it awaits."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0

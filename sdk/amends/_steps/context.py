@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     import grpc
     from google.protobuf.message import Message
 
-    from amends._steps.open_barriers import ActionReader, OpenBarrier, SyncOpenBarrier
+    from amends._steps.open_barriers import ActionReader, OpenBarrier
+    from amends._steps.wire import Pair
 
 SagaId = NewType("SagaId", str)
 StepName = NewType("StepName", str)
@@ -107,7 +108,7 @@ class ServedCall(NamedTuple):
         participant: the participant's name.
         method: "package.Service/Method".
         request: the serialized request, as received.
-        threaded: whether the handler is sync and so needs a `SyncOpenBarrier`.
+        threaded: whether the handler is sync, and so needs a barrier that blocks its thread.
         launch: starts a run of a saga function, if this server can.
     """
 
@@ -142,7 +143,7 @@ class CallState:
     conflicts: frozenset[str] = frozenset()  # the URLs for which the reply needs `headers.CONFLICT`
     answered: bool = False
     is_read: bool = False  # the handler has called `current_step`, so it may know its action's key
-    barrier: OpenBarrier | SyncOpenBarrier | None = None
+    barrier: OpenBarrier | None = None
     barrier_start_s: float | None = None  # by `time.monotonic`
     has_watchdog: bool = False  # A rehearsal's calls have none.
     cancel_claim: Callable[[], None] | None = None  # The watchdog calls it after the deadline.
@@ -534,7 +535,7 @@ def is_rejection(step: StepContext, code: grpc.StatusCode) -> bool:
     return code in REFUSAL_CODES if listed is None else code.name in listed.split(",")
 
 
-def by_key(metadata: Iterable[tuple[str, str | bytes]]) -> dict[str, str | bytes]:
+def by_key(metadata: Iterable[Pair]) -> dict[str, str | bytes]:
     """Convert metadata to a dict. The last value of a key wins."""
     return dict(iter(metadata))  # without `iter`, `dict` mistakes gRPC's Metadata for a mapping
 
@@ -547,8 +548,9 @@ def step_of(metadata: Mapping[str, str | bytes], *, time_remaining: Callable[[],
     try:
         return StepContext(metadata, time_remaining)
     except (KeyError, ValueError) as error:
+        problem = f"{error.args[0]} is missing" if isinstance(error, KeyError) else str(error)
         raise NotInStep(
-            f"this call's metadata is incomplete or malformed ({_describe(error)}): "
+            f"this call's metadata is incomplete or malformed ({problem}): "
             "check that no proxy strips headers and that the coordinator's version matches"
         ) from error
 
@@ -612,7 +614,3 @@ def _member(members: Mapping[str, Member], text: str) -> Member:
     if member is None:
         raise ValueError(f"{text!r} is not one of {', '.join(members)}")
     return member
-
-
-def _describe(error: Exception) -> str:
-    return f"{error.args[0]} is missing" if isinstance(error, KeyError) else str(error)

@@ -81,7 +81,10 @@ class Decided(BaseException):
 
 
 class OpenBarrier(Protocol):
-    """The open barrier of an async handler. Either `returned` or `raised` may run, once, and it is never cancelled."""
+    """The open barrier of a handler. Either `returned` or `raised` may run, once, and it is never cancelled.
+
+    For a sync handler both run in its thread, which has no event loop, so they must block instead of suspending.
+    """
 
     @property
     def verdict(self) -> Verdict | None:
@@ -98,25 +101,4 @@ class OpenBarrier(Protocol):
 
     def explain(self, error: Exception) -> BaseException | None:
         """Return `TryLater` for a conflict after which nothing of the call is left, or an error with better advice."""
-        ...
-
-
-class SyncOpenBarrier(Protocol):
-    """The open barrier of a sync handler."""
-
-    @property
-    def verdict(self) -> Verdict | None:
-        """See `OpenBarrier`."""
-        ...
-
-    def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
-        """See `OpenBarrier`."""
-        ...
-
-    def raised(self, fault: BaseException) -> Verdict | None:
-        """See `OpenBarrier`."""
-        ...
-
-    def explain(self, error: Exception) -> BaseException | None:
-        """See `OpenBarrier`."""
         ...

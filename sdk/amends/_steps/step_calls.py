@@ -11,12 +11,12 @@
    * It raises `TryLater`: `UNAVAILABLE` with `amends-executed: no`.
    * It raises `WiringFault`: that exception's code.
    * It aborts or sets a code on its context: that status.
-   * It raises `StepStopped`, or has swallowed it: `CANCELLED`, with `ErrorInfo` (see `_reports`).
+   * It raises `StepStopped`, or has swallowed it: `CANCELLED`, with `ErrorInfo` (see `reports`).
    * It raises anything else: logged, and sent as `UNKNOWN` without the message (see `exception_reports`).
    * It returns a wrong value: logged, and sent as `INTERNAL`.
    * The call is cancelled: nothing is sent.
 
-4. If the handler opened a barrier, that barrier commits or rolls back and may replace the result (`_open_barriers`).
+4. If the handler opened a barrier, that barrier commits or rolls back and may replace the result (`open_barriers`).
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from google.protobuf.message import Message
 
 from amends._client.saga_waits import around_saga_wait
 from amends._network.tracing import ExceptionDetails
+from amends._protocol.batching import STATUS_CODES
 from amends._protocol.headers import LACKS_RESPONSE, REPLAY, TOTAL, WRAP_RESPONSE
 from amends._protocol.saga_functions import LAUNCH_STEP
 from amends._protocol.total_limits import demand_for
@@ -48,6 +49,7 @@ from amends._steps.concurrency import (
     KeyInUseError,
     KeyMemory,
     StillRunningError,
+    is_cancelling,
     run_to_completion,
 )
 from amends._steps.context import (
@@ -71,7 +73,6 @@ from amends._steps.long_steps import LongSteps
 from amends._steps.open_barriers import (
     Answer,
     OpenBarrier,
-    SyncOpenBarrier,
     Verdict,
     about_to_commit,
     no_database,
@@ -384,8 +385,7 @@ def _may_have_stopped_early(context: HandlerContext) -> bool:
     """Return whether the handler learned that its call had ended. Its result then proves nothing."""
     if isinstance(context, BufferedContext):
         return context.may_stop_early
-    task = asyncio.current_task()
-    return task is None or task.cancelling() > 0
+    return is_cancelling()
 
 
 def _must_propagate(error: BaseException, call: Call) -> bool:
@@ -395,8 +395,7 @@ def _must_propagate(error: BaseException, call: Call) -> bool:
     """
     if call.method.sync or not isinstance(error, PROPAGATED):
         return False
-    task = asyncio.current_task()
-    return not isinstance(error, asyncio.CancelledError) or (task is not None and task.cancelling() > 0)
+    return not isinstance(error, asyncio.CancelledError) or is_cancelling()
 
 
 async def _run_with_django(call: Call, step: StepContext | None) -> Verdict:
@@ -485,8 +484,7 @@ async def _run_handler(call: Call, step: StepContext | None) -> object:
 def _report_late_end(call: Call, step: StepContext | None, late_s: float, *, had_timer: bool) -> None:
     """Warn of a blocked loop. Without a timer, a cancelled handler may only have waited for its database driver."""
     _ENDED_LATE.add(call.method.name)
-    task = asyncio.current_task()
-    if not had_timer and task is not None and task.cancelling():
+    if not had_timer and is_cancelling():
         return
     emit(BLOCKED_EVENT_LOOP(call.method.name, late_s=late_s, attempt=_log_suffix(step)))
 
@@ -501,7 +499,7 @@ def _not_async(call: Call, returned: Awaitable[object]) -> TypeError:
 
 
 async def _conclude(
-    barrier: OpenBarrier | SyncOpenBarrier, call: Call, step: StepContext, returned: object, error: BaseException | None
+    barrier: OpenBarrier, call: Call, step: StepContext, returned: object, error: BaseException | None
 ) -> Verdict | None:
     """Commit or roll back the barrier. The step stays current, because a session factory or a listener may read it."""
     token = CURRENT_STEP.set(step)
@@ -531,7 +529,7 @@ async def _conclude(
 
 
 async def _barrier_verdict(
-    barrier: OpenBarrier | SyncOpenBarrier, call: Call, step: StepContext, returned: object, error: BaseException | None
+    barrier: OpenBarrier, call: Call, step: StepContext, returned: object, error: BaseException | None
 ) -> Verdict | None:
     """Return the barrier's verdict, or None to reply as if there were no barrier."""
     if barrier.verdict is not None and (error is None or not _must_propagate(error, call)):
@@ -543,20 +541,20 @@ async def _barrier_verdict(
             if (hook := about_to_commit.get()) is not None:
                 hook()
         except BaseException as crash:
-            await _finish_barrier(barrier.raised(crash))
+            await _finish_barrier(call, barrier.raised(crash))
             raise
-        return await _finish_barrier(barrier.returned(returned, abort_reason=step.state.abort_reason))
+        return await _finish_barrier(call, barrier.returned(returned, abort_reason=step.state.abort_reason))
 
     ended_by_context = error is None or isinstance(error, grpc.aio.AbortError)
     refused = _context_rejection(call.executor.context, step) if ended_by_context else None
     return await _finish_barrier(
-        barrier.raised(refused or error or RuntimeError("the handler answered without a response"))
+        call, barrier.raised(refused or error or RuntimeError("the handler answered without a response"))
     )
 
 
-async def _finish_barrier(result: Verdict | Coroutine[Any, Any, Verdict | None] | None) -> Verdict | None:
-    """Await an async barrier's commit or rollback, which a cancellation must not interrupt."""
-    return await run_to_completion(result, name="amends-barrier") if isinstance(result, Coroutine) else result
+async def _finish_barrier(call: Call, ending: Coroutine[Any, Any, Verdict | None]) -> Verdict | None:
+    """Await a barrier's commit or rollback, which a cancellation must not interrupt. Nothing interrupts a thread."""
+    return await (ending if call.method.sync else run_to_completion(ending, name="amends-barrier"))
 
 
 def _encode_response(call: Call, step: StepContext | None, returned: object) -> Verdict:
@@ -636,8 +634,7 @@ def _context_rejection(context: HandlerContext, step: StepContext) -> Rejected |
 
 
 def _context_status(context: HandlerContext) -> wire.Refusal:
-    number = _code(context)
-    code = next((code for code in grpc.StatusCode if code.value[0] == number), grpc.StatusCode.UNKNOWN)
+    code = STATUS_CODES.get(_code(context), grpc.StatusCode.UNKNOWN)
     return wire.Refusal(code=code, text=context.details())
 
 

@@ -99,10 +99,10 @@ class RecordingBarrier:
         self.verdict = verdict
         self.asked: list[tuple[str, int]] = []
 
-    def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
+    async def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
         self.asked.append(("returned", threading.get_ident()))
         return Committed(response=ReserveResponse(reservation_id="stored").SerializeToString(), abort_reason=b"why")
 
-    def raised(self, fault: BaseException) -> Verdict | None:
+    async def raised(self, fault: BaseException) -> Verdict | None:
         self.asked.append((type(fault).__name__, threading.get_ident()))
         return None

@@ -270,7 +270,7 @@ async def test_guard_runs_in_handler_thread() -> None:
 
 
 class SlowBarrier(RecordingBarrier):
-    """An async guard with a slow commit."""
+    """A barrier with a slow commit."""
 
     def __init__(self) -> None:
         super().__init__(None)
@@ -278,12 +278,7 @@ class SlowBarrier(RecordingBarrier):
         self.may_end = asyncio.Event()
         self.committed = False
 
-    async def returned(  # type: ignore[override] # a handler on the loop has an asynchronous guard
-        self,
-        response: Message,
-        *,
-        abort_reason: bytes | None,
-    ) -> Verdict:  # pyright: ignore[reportIncompatibleMethodOverride] # the same
+    async def returned(self, response: Message, *, abort_reason: bytes | None) -> Verdict:
         self.commits.set()
         await self.may_end.wait()
         self.committed = True
@@ -295,7 +290,7 @@ async def test_commit_survives_cancellation_and_shutdown() -> None:
     guard = SlowBarrier()
 
     async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
-        current_step().state.barrier = guard  # type: ignore[assignment] # pyright: ignore[reportAttributeAccessIssue] # see there
+        current_step().state.barrier = guard
         return ReserveResponse()
 
     server = ParticipantServer("inventory", coordinator=NO_COORDINATOR, stop_grace_s=0)
