@@ -159,8 +159,7 @@ def _register(servicer: object, base: type, register: Register) -> ServedService
 
 def _check_handlers(servicer: object, base: type, service: ServedService) -> None:
     owner = type(servicer).__name__
-    methods = service.descriptor.methods
-    missing = [str(method.name) for method in methods if _is_inherited(servicer, base, str(method.name))]
+    missing = [method.name for method in service.descriptor.methods if _is_inherited(servicer, base, method.name)]
     if missing:
         raise InvalidParticipantError(
             f"{owner} does not implement {', '.join(missing)} of {service.name}: write "
@@ -171,9 +170,10 @@ def _check_handlers(servicer: object, base: type, service: ServedService) -> Non
 def check_streams(servicer: object, service: ServedService) -> None:
     """Raise `InvalidParticipantError` for a sync streaming handler, which would hold a thread for the whole stream."""
     for method in service.descriptor.methods:
-        if _is_stream(method) and not _is_asynchronous(servicer, method):
+        is_stream = method.client_streaming or method.server_streaming
+        if is_stream and not _is_asynchronous(servicer, method):
             raise InvalidParticipantError(
-                f"{source_location(getattr(servicer, str(method.name)))} is sync, but streaming methods must be "
+                f"{source_location(getattr(servicer, method.name))} is sync, but streaming methods must be "
                 f"async: write `async def {method.name}(self, request, context)`"
             )
 
@@ -192,9 +192,8 @@ def _check_annotations(service: ServedService) -> None:
     service.descriptor.CopyToProto(copied)
     # Reparse, because the copy may hold the annotations as unknown fields.
     described = descriptor_pb2.ServiceDescriptorProto.FromString(copied.SerializeToString())
-    faults = [*unknown_methods(described, service.name)]
-    if faults:
-        raise InvalidParticipantError(" ".join(faults))
+    if faults := " ".join(unknown_methods(described, service.name)):
+        raise InvalidParticipantError(faults)
 
 
 def _is_inherited(servicer: object, base: type, method: str) -> bool:
@@ -202,12 +201,8 @@ def _is_inherited(servicer: object, base: type, method: str) -> bool:
     return getattr(handler, "__func__", handler) is base.__dict__.get(method)
 
 
-def _is_stream(method: MethodDescriptor) -> bool:
-    return bool(method.client_streaming or method.server_streaming)
-
-
 def _is_asynchronous(servicer: object, method: MethodDescriptor) -> bool:
-    handler = inspect.unwrap(getattr(servicer, str(method.name)))
+    handler = inspect.unwrap(getattr(servicer, method.name))
     return inspect.iscoroutinefunction(handler) or (method.server_streaming and inspect.isasyncgenfunction(handler))
 
 
@@ -216,4 +211,4 @@ def _collect(file: FileDescriptor, files: dict[str, FileDescriptor]) -> None:
         return
     for dependency in file.dependencies:
         _collect(dependency, files)
-    files[str(file.name)] = file
+    files[file.name] = file

@@ -147,7 +147,8 @@ def _follows_parent(provider: object) -> bool:
 
 def _start(method: str, step: StepContext, parent: Context) -> Span | None:
     try:
-        return _tracer.start_span(method, context=parent, kind=SpanKind.SERVER, attributes=_attributes(method, step))
+        attributes = {RPC_SYSTEM: "grpc", RPC_METHOD: method, **_step_attributes(step)}
+        return _tracer.start_span(method, context=parent, kind=SpanKind.SERVER, attributes=attributes)
     except Exception:
         log.exception(FAILED, method)
         return None
@@ -158,10 +159,6 @@ def _end(method: str, span: Span) -> None:
         span.end()
     except Exception:
         log.exception(FAILED, method)
-
-
-def _attributes(method: str, step: StepContext) -> dict[str, str | int]:
-    return {RPC_SYSTEM: "grpc", RPC_METHOD: method, **_step_attributes(step)}
 
 
 def _step_attributes(step: StepContext) -> dict[str, str | int]:

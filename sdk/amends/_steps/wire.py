@@ -112,8 +112,7 @@ def _retry_info(delay: timedelta | None) -> error_details_pb2.RetryInfo | None:
 
 def full(limit: str, delay_s: float, rate: float | None, *, participant: str) -> Refusal:
     """Turn a call away until `limit` has room. The code is not UNAVAILABLE, for which a proxy may eject the host."""
-    info = error_details_pb2.RetryInfo()
-    info.retry_delay.FromTimedelta(timedelta(seconds=min(delay_s, MAX_RETRY_DELAY.total_seconds())))
+    info = _retry_info(timedelta(seconds=min(delay_s, MAX_RETRY_DELAY.total_seconds())))
     text = f"{participant} has reached its limit for {limit}"
     trailers: Trailers = ((headers.EXECUTED, "no"), (headers.FULL, limit))
     if rate:

@@ -33,7 +33,6 @@ from amends._storage.outbox.event import message_headers
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-    from types import TracebackType
     from typing import Self
 
     from nats.js.api import PubAck
@@ -107,9 +106,7 @@ class NatsPublisher:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def _connected(self) -> Client:

@@ -174,7 +174,7 @@ class Announcer:
         await self.start()
         return self
 
-    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
     def _started(self) -> Registration:
@@ -197,7 +197,6 @@ class SyncAnnouncer:
         arguments.check_type("announcer", announcer, Announcer)
         self._announcer = announcer
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
 
     @property
     def instance_id(self) -> str:
@@ -230,20 +229,19 @@ class SyncAnnouncer:
 
     def stop(self) -> None:
         """Deregister the instance, giving each node one second. Safe to repeat."""
-        if self._loop is None or self._thread is None:
+        if self._loop is None:
             return
         self._run(self._announcer.stop())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
         self._loop = None
-        self._thread = None
 
     def __enter__(self) -> Self:
         self.start()
         return self
 
-    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:

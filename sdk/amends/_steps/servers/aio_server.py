@@ -71,14 +71,14 @@ class ServedCalls(grpc.GenericRpcHandler):
         return _step_handler(method, handler_call_details, self._calls, self._threads)
 
     def _unknown_method(self, path: str, service: ServedService) -> Handler:
-        known = ", ".join(str(method.name) for method in service.descriptor.methods)
+        known = ", ".join(method.name for method in service.descriptor.methods)
         refusal = wire.status(
             grpc.StatusCode.UNIMPLEMENTED,
             f"participant {self._calls.participant} has no {path.removeprefix('/')}, only {known}: check the name, or "
             "regenerate the participant's code and restart it",
         )
         log.warning("%s", refusal.text)
-        return failing_handler(refusal)
+        return failing_handler(lambda: refusal)
 
 
 class StepInterceptor(grpc.aio.ServerInterceptor):

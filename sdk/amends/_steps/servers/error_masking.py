@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 import grpc
@@ -45,24 +46,16 @@ class ErrorMaskingInterceptor(grpc.aio.ServerInterceptor):
         except PROPAGATED:
             raise
         except BaseException as error:  # noqa: BLE001 - libraries also raise BaseException subclasses
-            return _reporting_handler(error, method, self._reporter)
+            # The call has no server span before its handler runs, so that handler reports the error.
+            return failing_handler(partial(_refusal, error, method, self._reporter))
         return None if handler is None else mask_errors(handler, method, self._reporter)
 
 
-def failing_handler(refusal: wire.Refusal) -> Handler:
-    """Return a handler that aborts with `refusal`."""
+def failing_handler(make_refusal: Callable[[], wire.Refusal]) -> Handler:
+    """Return a handler that makes a refusal when it runs, and aborts with it."""
 
     async def refuse(_: bytes, context: Context) -> None:
-        await context.abort(refusal.code, refusal.text, refusal.trailers)
-
-    return grpc.unary_unary_rpc_method_handler(refuse)
-
-
-def _reporting_handler(error: BaseException, method: str, reporter: ExceptionReporter) -> Handler:
-    """Return a handler that reports `error`. The call has no server span before its handler runs."""
-
-    async def refuse(_: bytes, context: Context) -> None:
-        refusal = _refusal(error, method, reporter)
+        refusal = make_refusal()
         await context.abort(refusal.code, refusal.text, refusal.trailers)
 
     return grpc.unary_unary_rpc_method_handler(refuse)
@@ -147,8 +140,9 @@ def _refusal(raised: BaseException, method: str, reporter: ExceptionReporter) ->
         case WiringFault() as fault:
             return wire.status(fault.code, fault.message)
         case error:
-            reporter.log(f"a stream or an interceptor of {method}", error)
-            return reporter.report(f"a stream or an interceptor of {method}", error)
+            source = f"a stream or an interceptor of {method}"
+            reporter.log(source, error)
+            return reporter.report(source, error)
 
 
 def behaviour_of(handler: Handler) -> Callable[..., Any]:  # Any: the return type depends on the RPC type

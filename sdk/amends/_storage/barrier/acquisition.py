@@ -114,7 +114,7 @@ class RuleMatch:
     """The rule that applies, and the existing row that selected it, if any."""
 
     rule: Rule
-    row: Row | None
+    row: Row | None = None
 
 
 def acquire(store: Store, call: BarrierCall) -> RuleMatch:
@@ -136,11 +136,11 @@ def _acquire_action(store: Store, call: BarrierCall) -> RuleMatch:
     """An unfinished poll runs again, and so does a declined action whose rejections are not recorded."""
     row = store.insert_or_read(call.own_row(RowState.RUNNING))
     judged = judge_action(store, call, row)
-    if row is None or judged.rule is not Rule.REPEAT or is_recorded(call.step.direction, call.step.kind):
+    if row is None or judged.rule is not Rule.REPEAT or call.row_proves_outcome:
         return judged
     if not terms.is_provisional(call.step, row):
         return judged
-    return RuleMatch(Rule.RUN, None) if store.reopen(call.step.ledger, row) else RuleMatch(Rule.WAIT, None)
+    return RuleMatch(Rule.RUN if store.reopen(call.step.ledger, row) else Rule.WAIT)
 
 
 def judge_action(store: Store, call: BarrierCall, row: Row | None) -> RuleMatch:
@@ -236,14 +236,14 @@ def _check_action(store: Store, call: BarrierCall, undo_match: RuleMatch) -> Rul
     if action.state in _HOLDS_WORK and ownership.is_outdated(store, step, undo_match.row, action):
         return RuleMatch(Rule.REUSED, undo_match.row)
     if action.state in {RowState.NULL, RowState.REJECTED} and terms.is_known_to_have_happened(step):
-        return RuleMatch(Rule.UNRECORDED, None)  # An older barrier has skipped the undo, and stored that as done.
+        return RuleMatch(Rule.UNRECORDED)  # An older barrier has skipped the undo, and stored that as done.
     return undo_match
 
 
 def _acquire_unrecorded(store: Store, call: BarrierCall, state: RowState) -> RuleMatch:
     """Undo an action that ran without this barrier, or refuse. `undone` tells that from a skipped compensation."""
     if not terms.may_undo_unrecorded(call.step):
-        return RuleMatch(Rule.UNRECORDED, None)
+        return RuleMatch(Rule.UNRECORDED)
     ledger = call.step.ledger
     undone = {"state": RowState.UNDONE.value}
     store.transition(ledger, call.action_key, was=state, values=undone)
@@ -261,7 +261,7 @@ def _acquire_lookup(store: Store, call: BarrierCall) -> RuleMatch:
 
     if row is None:
         check_not_purged(store, call)
-        return RuleMatch(rule_for(query, RowState.NEVER), None)
+        return RuleMatch(rule_for(query, RowState.NEVER))
     if ownership.is_foreign_action(store, call.step, row):
         return RuleMatch(Rule.REUSED, row)
 
@@ -316,7 +316,7 @@ def _judge_own(store: Store, call: BarrierCall, query: Query, row: Row | None) -
     """Return the rule for the row that a call has found under its own key. None means that it inserted the row."""
     if row is None:
         check_not_purged(store, call)
-        return RuleMatch(rule_for(query, RowState.NEVER), None)
+        return RuleMatch(rule_for(query, RowState.NEVER))
     if ownership.has_request(row, call.served):
         return RuleMatch(rule_for(query, row.state), row)
     if ownership.has_step_time(store, call.step, row):  # Another barrier may have hashed this request differently.

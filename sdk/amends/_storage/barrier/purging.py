@@ -27,7 +27,20 @@ def purge_work(older_than: timedelta, batch_size: int) -> Callable[[Store], int]
     if not isinstance(cast("object", batch_size), int | float) or batch_size < 1:
         raise BarrierUseError(f"batch_size must be a positive integer, got {batch_size!r}")
 
-    return lambda store: _purge(store, horizon, batch_size)
+    def purge(store: Store) -> int:
+        with store.translate_errors():
+            store.move_horizon(horizon)
+        store.commit()
+
+        total = 0
+        while True:
+            deleted = store.delete_forgotten(before=horizon, limit=batch_size)
+            store.commit()
+            total += deleted
+            if deleted < batch_size:
+                return total
+
+    return purge
 
 
 def _horizon(older_than: object) -> datetime:
@@ -36,16 +49,3 @@ def _horizon(older_than: object) -> datetime:
     now = datetime.now(UTC)
     since_epoch = now - datetime.fromtimestamp(0, UTC)
     return now - min(older_than, since_epoch)  # timedelta.max would overflow
-
-
-def _purge(store: Store, horizon: datetime, batch_size: int) -> int:
-    with store.translate_errors():
-        store.move_horizon(horizon)
-    store.commit()
-    total = 0
-    while True:
-        deleted = store.delete_forgotten(before=horizon, limit=batch_size)
-        store.commit()
-        total += deleted
-        if deleted < batch_size:
-            return total

@@ -19,7 +19,6 @@ from amends._storage.outbox.starts import Router
 from amends._storage.outbox.store import commit_listeners
 
 if TYPE_CHECKING:
-    from types import TracebackType
     from typing import Self
 
     from amends._client.client import SagaClient
@@ -65,8 +64,6 @@ class BaseRelay:
         self._lease: RelayLease | None = None
         self._started = threading.Event()
         self._stopping = False
-        self._task: asyncio.Task[None] | None = None
-        self._thread: threading.Thread | None = None
 
     async def run(self) -> None:
         """Deliver events until `stop` is called.
@@ -102,10 +99,7 @@ class BaseRelay:
         self._task.add_done_callback(_log_crash)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        assert self._task is not None
+    async def __aexit__(self, *_: object) -> None:
         self.stop()
         await asyncio.wait([self._task])
 
@@ -120,10 +114,7 @@ class BaseRelay:
         self._started.wait()  # The block's first request may already need the relay.
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        assert self._thread is not None
+    def __exit__(self, *_: object) -> None:
         self.stop()
         self._thread.join()
 
@@ -188,21 +179,15 @@ class BaseRelay:
                 await self._database.run(lambda store: store.release_lease(self._holder))
 
     async def _pause(self, wait_s: float) -> None:
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._signal.wait()
-        except TimeoutError:
-            return
 
     def _wake(self) -> None:
         """Wake the relay from any thread."""
-        loop = self._loop
-        if loop is None or loop.is_closed():
-            return
-        try:
-            loop.call_soon_threadsafe(self._on_wake)
-        except RuntimeError:
-            return  # the loop closed after the check
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # The loop has closed.
+                self._loop.call_soon_threadsafe(self._on_wake)
 
     def _on_wake(self) -> None:
         if self._lease is not None:

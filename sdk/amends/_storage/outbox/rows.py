@@ -39,15 +39,14 @@ def new_row(
     topic: object, key: object, message: object, content_type: str | None, headers: Mapping[str, str] | None = None
 ) -> Row:
     """Return the column values of an event. Raises `OutboxUseError` for an invalid argument."""
-    values = _validated_row(topic, key, message, content_type) | {"headers": _headers(headers)}
     step = current_step_or_none()
-    values |= {
+    return _validated_row(topic, key, message, content_type) | {
+        "headers": _headers(headers),
         "event_id": str(uuid.uuid4()),
         "saga_id": step.saga_id if step is not None else None,
         "step": step.step if step is not None else None,
         "create_time": datetime.now(UTC),
     }
-    return values
 
 
 def _validated_row(topic: object, key: object, message: object, content_type: str | None) -> Row:
