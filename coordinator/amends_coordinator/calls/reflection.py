@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from amends_coordinator.calls.tls import Secrets
+    from amends_coordinator.core.model.ids import Metadata
     from amends_coordinator.ports.connections import StaticConnection
 
 _pb: Any = reflection_pb2  # Any: untyped, see above
@@ -102,7 +103,7 @@ async def fetch_descriptors(
     services: Sequence[str] = (),
     *,
     secure: bool,
-    metadata: Sequence[tuple[str, str]] = (),
+    metadata: Metadata = (),
     limit_bytes: int,
 ) -> tuple[tuple[str, ...], FileDescriptorSet] | None:
     """Return a server's services and their files, or None if it has no reflection. Raises `NotDescribedError`."""
@@ -125,7 +126,7 @@ class _DescriptorFetcher:
         channel: grpc.aio.Channel,
         version: str,
         target: str,
-        metadata: Sequence[tuple[str, str]],
+        metadata: Metadata,
         limit_bytes: int,
         *,
         secure: bool,

@@ -25,6 +25,7 @@ from amends_coordinator.ports.connections import SECRET_NAME
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from amends_coordinator.core.model.ids import Metadata
     from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 
 
@@ -38,7 +39,7 @@ class Credentials:
     """The current TLS file contents and call headers of a connection. A channel is valid until `files` change."""
 
     files: tuple[bytes, ...] = field(repr=False)
-    metadata: tuple[tuple[str, str], ...] = field(repr=False)
+    metadata: Metadata = field(repr=False)
 
 
 def read_credentials(connection: StaticConnection, secrets: Secrets) -> Credentials:

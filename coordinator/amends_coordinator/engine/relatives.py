@@ -10,6 +10,7 @@ import dataclasses
 from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from cachetools import LRUCache
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ from amends_coordinator.ports.engine import (
 )
 from amends_coordinator.ports.ledger import LedgerUnavailableError, NodeFencedError, UnreadableSagaError
 from amends_coordinator.ports.ledger.defaults import Registrant
+from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import DefinitionVersion, SagaId
@@ -77,7 +79,7 @@ class Relatives:
         self._commands = commands
         self._stored: LRUCache[tuple[str, DefinitionVersion], None] = LRUCache(DEFAULT_CAPACITY)
         self._storing = asyncio.Lock()
-        self._reports: dict[SagaId, _Reports] = {}
+        self._reports: WeakValueDictionary[SagaId, _Reports] = WeakValueDictionary()
 
     async def call(self, parent: Saga, call: Intent) -> AttemptResult:
         """No hold applies. It would delay the child's timers, or let it reach its pivot after an abort."""
@@ -145,7 +147,7 @@ class Relatives:
         """Refuse an input that selects another team's participant. No caller's grants are known here to allow one."""
         compiled = self._catalog.compiled(request.definition)
         for name in sorted(compiled.chosen_participants(request.input)):
-            wanted = {call.method.partition("/")[0] for call in compiled.plan.calls()}
+            wanted = {service_of(call.method) for call in compiled.plan.calls()}
             possible = self._context.directory.possible_services(name, wanted)
             if possible is not None and possible.isdisjoint(wanted):
                 raise PayloadError(f"it selects a participant that serves no service of {compiled.name}")
@@ -197,8 +199,6 @@ class Relatives:
                         reports.queued.pop(key, None)
         finally:
             reports.queued.pop(id(report), None)
-            if not reports.queued and self._reports.get(parent_id) is reports:
-                del self._reports[parent_id]
 
     async def _store(self, definition: StoredDefinition) -> None:
         """Put a nested definition in the ledger. A version that a client chose stays the default of its name."""

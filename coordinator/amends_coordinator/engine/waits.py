@@ -108,10 +108,10 @@ class Waits:
         measures = await context.ledger.measure(context.clock.now(), self.queue_states(Instant(0)).moving)
         backlogged = set(map(queue_name_of, measures.queued))
         moved_times = (report.moved_time for report in self._queues.values() if report.name in backlogged)
-        times: list[Instant | None] = [time for time in moved_times if time and self._is_long_ago(time)]
-        times.append(measures.oldest_stalled_time)
-        oldest_time = min((time for time in times if time), default=None)
-        return replace(measures, oldest_stalled_time=oldest_time)
+        times = [time for time in moved_times if time and self._is_long_ago(time)]
+        if measures.oldest_stalled_time:
+            times.append(measures.oldest_stalled_time)
+        return replace(measures, oldest_stalled_time=min(times, default=None))
 
     def of_saga(self, stored: StoredSaga) -> str:
         """Return what a saga waits for, if it does nothing else. `mapping` describes a wait for locks."""

@@ -57,6 +57,15 @@ async def test_static_participants_outlive_restarts(bench: Bench) -> None:
     assert listed.participant.created_time < listed.participant.updated_time
 
 
+@pytest.mark.parametrize("tls", [None, TlsOptions()], ids=["plaintext", "default-tls"])
+async def test_tls_without_options_is_stored_apart_from_plaintext(bench: Bench, tls: TlsOptions | None) -> None:
+    connection = StaticConnection(target="127.0.0.1:9", tls=tls)
+    await bench.registry.put_static(static(connection=connection))
+
+    (listed,) = (await bench.restarted()).participants()
+    assert listed.connection == connection
+
+
 async def test_adding_again_changes_the_target(bench: Bench) -> None:
     await bench.registry.put_static(static())
     await bench.registry.put_static(static(connection=replace(CONNECTION, target="127.0.0.1:9")))

@@ -201,7 +201,7 @@ class Sweeper:
     async def _claim(self, limit: int) -> Claimed:
         """Adopt up to `limit` due sagas within the quotas and the memory budget."""
         context = self._context
-        memory = self._context.memory
+        memory = context.memory
         queued_large_count = self._queued_large_count
         quotas = context.quotas
         holds = context.holds
@@ -215,8 +215,8 @@ class Sweeper:
         )
         quota = holds.restrict(self._supervisor.probation.restrict(quota))
 
-        claimed = await self._context.ledger.claim(
-            now=self._context.clock.now(),
+        claimed = await context.ledger.claim(
+            now=context.clock.now(),
             limit=limit,
             held=self._supervisor.held,
             room=memory.restrict(quota),

@@ -25,6 +25,7 @@ from amends_coordinator.definitions.versions.client_problems import (
 from amends_coordinator.definitions.versions.problems import call_problems
 from amends_coordinator.definitions.versions.remaining_calls import ANSWERED, RemainingCall, remaining_calls
 from amends_coordinator.ports.ledger import UnreadableDefinitionError
+from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     from amends_coordinator.definitions.versions.problems import Problem
     from amends_coordinator.engine.registry.registry import Registry
     from amends_coordinator.ports.ledger import Ledger
+
+_DefinitionKey = tuple[str, str]
+"""A definition's name and version."""
 
 
 class _Place(NamedTuple):
@@ -97,7 +101,7 @@ class CodeCheck:
         self._deployments = [deployment for deployment in history.deployments() if deployment.participant not in others]
         self._deployed_codes = [history.codes[deployment.code_version] for deployment in self._deployments]
 
-        self._definitions: dict[tuple[str, str], tuple[SagaDefinition, CompiledDefinition]] = {}
+        self._definitions: dict[_DefinitionKey, tuple[SagaDefinition, CompiledDefinition]] = {}
         self._problems: dict[tuple[object, ...], list[Problem]] = {}
 
     async def run(self, ledger: Ledger, catalog: Catalog) -> list[Incompatibility]:
@@ -127,7 +131,7 @@ class CodeCheck:
         return [_finding(place, totals[place], texts[place]) for place in sorted(totals)]
 
     def _problems_of(
-        self, sagas: SagaProgress, key: tuple[str, str], *, builds_input: bool = False
+        self, sagas: SagaProgress, key: _DefinitionKey, *, builds_input: bool = False
     ) -> Iterator[tuple[str, Problem]]:
         """Yield the problems of the calls that these sagas may still make, each with its step or template method."""
         name, version = key
@@ -176,7 +180,7 @@ class CodeCheck:
             if step:
                 yield f"{caller}/{step}", problem
 
-    def _client_problems(self, sagas: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
+    def _client_problems(self, sagas: SagaProgress, key: _DefinitionKey) -> Iterator[tuple[str, Problem]]:
         if sagas.state is not SagaState.RUNNING:  # A saga that rolls back needs nothing more from its client.
             return
 
@@ -200,7 +204,7 @@ class CodeCheck:
                     self._problems[key, progress] = list(problems)
                 yield from ((method, problem) for problem in self._problems[key, progress])
 
-    def _function_output_problems(self, parents: SagaProgress, key: tuple[str, str]) -> Iterator[tuple[str, Problem]]:
+    def _function_output_problems(self, parents: SagaProgress, key: _DefinitionKey) -> Iterator[tuple[str, Problem]]:
         """A stored definition builds the output of a declared child, but this code builds that of a function."""
         definition, compiled = self._definitions[key]
         answered = {step.step for step in parents.steps if step.action in ANSWERED}
@@ -211,7 +215,7 @@ class CodeCheck:
                     yield step.name, problem
 
     def _answers_for(self, method: str, participant: str) -> bool:
-        service = method.partition("/")[0]
+        service = service_of(method)
         names_other_participant = bool(participant and self._names) and participant not in self._names
         if method == EFFECT_METHOD or names_other_participant or not self._may_see(service):
             return False
@@ -222,7 +226,7 @@ class CodeCheck:
         return self._is_embedded or service in self._former_services
 
 
-def _definitions_of(sagas: SagaProgress) -> set[tuple[str, str]]:
+def _definitions_of(sagas: SagaProgress) -> set[_DefinitionKey]:
     """Return the name and version of these sagas' definition, and of the templates of their client's steps."""
     templates = {(TEMPLATE_NAME, step.template) for step in sagas.steps if step.template}
     return templates | {(sagas.name, sagas.version)}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 from amends.v1 import registry_service_pb2 as pb
 from amends_coordinator.ports.connections import StaticConnection, TlsOptions
 
@@ -30,25 +32,9 @@ def connection_of(message: pb.StaticConnection) -> StaticConnection:
 
 def connection_message(connection: StaticConnection) -> pb.StaticConnection:
     """Convert a connection to protobuf, including its header values."""
-    message = pb.StaticConnection(
-        target=connection.target,
-        headers=dict(connection.headers),
-        token_file=connection.token_file,
-        capacity=connection.capacity,
-        unclaimed_services=connection.unclaimed_services,
-        forward_baggage=connection.forward_baggage,
-        insecure=connection.insecure,
-    )
-    if connection.tls is not None:
-        message.tls.CopyFrom(
-            pb.TlsOptions(
-                ca_file=connection.tls.ca_file,
-                client_certificate_file=connection.tls.client_certificate_file,
-                client_key_file=connection.tls.client_key_file,
-                server_name=connection.tls.server_name,
-            )
-        )
-    return message
+    fields = asdict(connection)
+    fields["headers"] = dict(connection.headers)
+    return pb.StaticConnection(**fields)
 
 
 def connection_to_bytes(connection: StaticConnection) -> bytes:

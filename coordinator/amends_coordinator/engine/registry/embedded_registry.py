@@ -18,6 +18,7 @@ from amends_coordinator.engine.registry.announcements import Announced, barrier_
 from amends_coordinator.engine.registry.known_participants import FOREVER
 from amends_coordinator.engine.registry.registry import Registry
 from amends_coordinator.ports.ledger import InstanceRow, LedgerUnavailableError, ParticipantRow
+from amends_coordinator.ports.participants import service_of
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
@@ -146,7 +147,7 @@ def unserved_calls(plan: Plan, participants: Sequence[Announced], own_services: 
             # The client performs an effect itself, so no service has to serve it.
             if call.method == EFFECT_METHOD:
                 continue
-            service = call.method.partition("/")[0]
+            service = service_of(call.method)
             serving = {row.name for row in rows if service in row.services}
             if not serving:
                 faults.append(f"this application does not serve {service}: add it to services= of amends.embedded")

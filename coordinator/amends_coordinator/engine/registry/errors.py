@@ -61,7 +61,6 @@ class NameTakenError(RegistryError):
             if is_static
             else f"participant {name} announces itself; choose another name, or stop its processes first"
         )
-        self.name = name
 
 
 class NotStaticError(RegistryError):
@@ -69,7 +68,6 @@ class NotStaticError(RegistryError):
 
     def __init__(self, name: str) -> None:
         super().__init__(f"participant {name} announces itself; stop its processes, or give an instance_id")
-        self.name = name
 
 
 class UnusableConnectionError(RegistryError):

@@ -39,8 +39,7 @@ class KnownParticipants:
     def __init__(self) -> None:
         self._participants: dict[str, ParticipantRow] = {}
         self._instances: dict[str, dict[str, InstanceRow]] = {}
-        self._by_service: dict[str, tuple[InstanceRow, ...]] = {}
-        self._by_participant: dict[tuple[str, str], tuple[InstanceRow, ...]] = {}
+        self._serving: dict[tuple[str, str], list[InstanceRow]] = {}  # by the arguments of `serving`
         self._services: dict[str, frozenset[str]] = {}
         self._schemas: dict[str, FileDescriptorSet] = {}
         self._symbols: dict[str, Symbols] = {}
@@ -103,13 +102,9 @@ class KnownParticipants:
         """Return the instances of all participants."""
         return [row for rows in self._instances.values() for row in rows.values()]
 
-    def serving(self, service: str) -> Sequence[InstanceRow]:
-        """Return a service's instances, including expired ones, in a stable order."""
-        return self._by_service.get(service, ())
-
-    def serving_as(self, name: str, service: str) -> Sequence[InstanceRow]:
-        """Like `serving`, but for one participant."""
-        return self._by_participant.get((name, service), ())
+    def serving(self, service: str, name: str = "") -> Sequence[InstanceRow]:
+        """Return a service's instances at one participant or at all, including expired ones, in a stable order."""
+        return self._serving.get((service, name), ())
 
     def is_live(self, name: str, now: Instant) -> bool:
         """Return whether a participant is static or has an unexpired lease."""
@@ -180,10 +175,9 @@ class KnownParticipants:
         del self._participants[name], self._schemas[name], self._barrier_methods[name]
 
     def index(self) -> None:
-        """Rebuild the lookup tables by service."""
+        """Rebuild the lookup tables."""
         self.generation += 1
-        by_service: dict[str, list[InstanceRow]] = {}
-        by_participant: dict[tuple[str, str], list[InstanceRow]] = {}
+        serving: dict[tuple[str, str], list[InstanceRow]] = {}
         for name in sorted(self._participants):
             latest_services = self._participants[name].services
             methods = self._barrier_methods[name]
@@ -194,12 +188,11 @@ class KnownParticipants:
                     self._instances[name][row.instance_id] = row  # kept for the next call
                 for service in row.services or latest_services:
                     if row.connection is None or service not in row.connection.unclaimed_services:
-                        by_service.setdefault(service, []).append(row)
-                    by_participant.setdefault((name, service), []).append(row)
+                        serving.setdefault((service, ""), []).append(row)
+                    serving.setdefault((service, name), []).append(row)
 
         self._services = {name: self._collect_services(name) for name in self._participants}
-        self._by_service = {service: tuple(rows) for service, rows in by_service.items()}
-        self._by_participant = {key: tuple(rows) for key, rows in by_participant.items()}
+        self._serving = serving
 
     def _collect_services(self, name: str) -> frozenset[str]:
         of_instances = (instance.services for instance in self.instances_of(name))

@@ -96,9 +96,8 @@ class ActiveHolds:
         """Find the held participant that last served a method. An attempt names none while all instances are down."""
         may_serve = self._directory.may_serve
         held_names = (key.target for key in self.active if key.scope is HoldScope.PARTICIPANT)
-        known_names = (
-            name for name in held_names if not may_serve(name, "")
-        )  # an unknown participant may serve anything
+        # An unknown participant may serve anything.
+        known_names = (name for name in held_names if not may_serve(name, ""))
         return next((name for name in known_names if may_serve(name, service_of(method))), "")
 
     def queue_of(self, saga: Saga) -> WaitReason | None:
