@@ -65,6 +65,10 @@ def cancels_call_past_the_pivot(comparison):
     return any("[cancelled-effect]" in report for report in comparison.after.reports)
 
 
+def leaves_failure_unread(comparison):
+    return any("[unread-failure]" in report for report in comparison.after.reports)
+
+
 def withdrew_reminder(comparison):
     """Whether the earlier release warned that it had withdrawn a step with `compensation=False`."""
     reminders = [f"'{node.step}'" for node in comparison.program.nodes if node.kind == "reminder"]

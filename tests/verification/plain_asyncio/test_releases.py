@@ -65,6 +65,12 @@ ACCEPTED_SINCE = {
             test="tests/sdk/functions/runs/test_abandoned_steps.py::test_cancelled_call_past_the_pivot_stops_its_fallback",
         ),
         Fix(
+            "A function paid although a step had failed in a task that nothing read.",
+            situations.leaves_failure_unread,
+            dict.fromkeys(("state", "reason", "unproven", "effects", "outcomes", "end_s", "warnings"), ne),
+            test="tests/sdk/functions/runs/test_abandoned_steps.py::test_failure_that_nobody_reads_stops_the_saga",
+        ),
+        Fix(
             "A cancelled step with nothing to undo was lost after the pivot, and got a warning before it.",
             situations.withdrew_reminder,
             dict.fromkeys(("effects", "end_s", "warnings"), ne),
