@@ -165,7 +165,7 @@ async def test_check_command_replays_races_without_a_false_alarm(tmp_path):
         await called("paid", "receipt")
 
         late = [await start_blocked(node.client, races.cancellable, call, call) for call in ("charge", "ship")]
-        await asyncio.gather(*(handle.signal("cancel", Note()) for handle in late))
+        await asyncio.gather(*(handle.signal("cancel", Note(), raise_if_ignored=False) for handle in late))
 
         for saga_id, names in {"extended": ["extend", "extend"], "returned": ["extend", "paid"]}.items():
             rental = await start_blocked(node.client, races.rental, saga_id, "remind")
