@@ -2,6 +2,7 @@
 
 The provider recognizes a repeated request by its `Idempotency-Key`, but forgets the key after a day. An outage can last
 longer, so each attempt first searches for the payment. The key covers a payment that is too new for the search.
+A request is therefore safe to repeat at any time, which `key_lifetime=None` declares.
 """
 
 from dataclasses import asdict, dataclass
@@ -64,7 +65,16 @@ async def charge(bill: Bill) -> Charge:
             raise Rejected("the subscription has changed", reason=reason, sealed=True)
 
     # The provider stores a refusal under the key, so the refusal is `sealed`: it counts even after a lost reply.
-    await send(api, "POST", "/charges", json=asdict(request), rejected={402: "DECLINED"}, sealed={402}, try_later={503})
+    await send(
+        api,
+        "POST",
+        "/charges",
+        json=asdict(request),
+        rejected={402: "DECLINED"},
+        sealed={402},
+        try_later={503},
+        key_lifetime=None,
+    )
     return request
 
 
@@ -81,7 +91,7 @@ async def transfer(payout_id: str, cents: int) -> None:
     """A 503 stays an unknown outcome. After a rollback, the next payout would not search for this transfer."""
     if not await search("/transfers", payout_id=payout_id):
         body = {"payout_id": payout_id, "cents": cents}
-        await send(api, "POST", "/transfers", json=body, rejected={402: "DECLINED"}, sealed={402})
+        await send(api, "POST", "/transfers", json=body, rejected={402: "DECLINED"}, sealed={402}, key_lifetime=None)
 
 
 async def load_with_latest_card(subscription_id: str) -> Subscription:
