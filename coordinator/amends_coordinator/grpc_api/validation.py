@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
 
-    from amends_coordinator.grpc_api.handlers import Context
 
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 VERSION = re.compile(r"[0-9a-f]{16}")
@@ -256,11 +255,6 @@ def is_address(text: str) -> bool:
     """Whether a text is HOST:PORT, with a valid port."""
     match = ADDRESS.fullmatch(text)
     return match is not None and 1 <= int(match["port"]) <= 65_535
-
-
-def header_values(context: Context, name: str) -> list[str]:
-    """Return the values of one key in a call's metadata."""
-    return [str(value) for key, value in context.invocation_metadata() or () if key == name]
 
 
 def page_token(position: tuple[object, ...] | None) -> str:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
 
     from amends_coordinator.definitions.protobuf.type_index import TypeIndex
-    from amends_coordinator.grpc_api.handlers import Context
+    from amends_coordinator.grpc_api.contexts import Context
     from amends_coordinator.grpc_api.reflection.known_types import KnownTypes
 
 # Any: grpcio-reflection ships no types.

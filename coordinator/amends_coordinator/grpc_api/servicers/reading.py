@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from amends_coordinator.core.model.ids import SagaId
     from amends_coordinator.core.model.saga import Saga
     from amends_coordinator.definitions.compiled import CompiledDefinition
+    from amends_coordinator.grpc_api.contexts import Context
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
-    from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.ports.ledger import StoredSaga
 
 SHARED_BYTES = 16 << 10

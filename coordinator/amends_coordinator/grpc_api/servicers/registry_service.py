@@ -35,8 +35,8 @@ from amends_coordinator.grpc_api.validation import NAME, Checks, InvalidRequestE
 
 if TYPE_CHECKING:
     from amends_coordinator.engine.registry.announcements import Announced
+    from amends_coordinator.grpc_api.contexts import Context
     from amends_coordinator.grpc_api.dependencies import ApiDependencies
-    from amends_coordinator.grpc_api.handlers import Context
     from amends_coordinator.ports.ledger import AuditEntry
 
 MAX_INCOMPATIBILITIES = 1_000

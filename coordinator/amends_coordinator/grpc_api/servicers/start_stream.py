@@ -44,7 +44,8 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from amends_coordinator.grpc_api.handlers import Context, RequestBoundary
+    from amends_coordinator.grpc_api.contexts import Context
+    from amends_coordinator.grpc_api.handlers import RequestBoundary
     from amends_coordinator.grpc_api.servicers.saga_service import SagaService
     from amends_coordinator.grpc_api.servicers.starting import StartHandler
     from amends_coordinator.grpc_api.trace_context import TraceContext
