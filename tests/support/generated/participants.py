@@ -448,6 +448,8 @@ def service_of(database, guard, *, declares=False, has_limits=False):
     # The definitions come from a service with plain steps, so this also tests a step that was converted.
     is_transaction = declares and guard == "barrier"
     declare = partial(service.step, guarantee=Guarantee.KEY) if guard == "provider" else service.step
+    # An effect cannot state a guarantee for its compensation, so that method must take back what `barrier=False` says.
+    declare_release = partial(declare, guarantee=Guarantee.NONE) if guard == "none" else declare
     declare_findable, session = (service.transaction, [Session]) if is_transaction else (declare, [])
     findable = (
         {"concurrency": 64, "total_concurrency": 32, "rate": 10_000, "aliases": ["do_found"]}
@@ -481,7 +483,7 @@ def service_of(database, guard, *, declares=False, has_limits=False):
         service=service,
         do=declare(function("do", handlers.do, Work, returns=Receipt)),
         do_findable=declare_findable(function("do_findable", handlers.do, Work, *session, returns=Receipt), **findable),
-        release=declare(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
+        release=declare_release(function("release", handlers.release, Undo, returns=None), aliases=["free"]),
         refund=declare(function("refund", handlers.refund, Refund, returns=None)),
         find=declare(function("find", handlers.find, Query, returns=Receipt)),
         read=declare(function("read", handlers.read, Work, returns=Receipt), concurrency=2, rate=500),

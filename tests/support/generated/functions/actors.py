@@ -13,6 +13,7 @@ import grpc
 from amends._payloads import to_message
 from amends.errors import (
     AbortPendingError,
+    CoordinatorUnavailableError,
     NoReplyError,
     PastPointOfNoReturnError,
     ReplyTimeoutError,
@@ -242,13 +243,24 @@ class Family:
     async def _cancel(self, record):
         saga_id = record.saga.saga_id
         try:
-            await self._host.client.signal(saga_id, CANCEL, Result(0))
+            while not await self._is_cancel_decided(saga_id):  # noqa: ASYNC110 - it is remote
+                await asyncio.sleep(0.1)
         except SignalNotExpectedError:
             record.events.add("cancel_refused")
             return
 
         saga = await self._host.client.get(saga_id)
         record.steps_at_cancel = {intent.step for intent in saga.intents}
+
+    async def _is_cancel_decided(self, saga_id):
+        """Send the cancellation. A function that works for longer than the client's patience leaves it undecided."""
+        try:
+            await self._host.client.signal(saga_id, CANCEL, Result(0), event_id="cancel")
+        except CoordinatorUnavailableError as error:
+            if error.reason != "SAGA_BUSY":
+                raise
+            return False
+        return True
 
     async def _send(self, command, saga_id):
         await asyncio.sleep(command.delay_s)

@@ -405,4 +405,5 @@ def draw_real_time_case(seed, name):
         dice.trouble = 1
     if not dice.theme and dice.chance(0.1):
         return dice.repaired_case(name)
-    return dice.case(name)
+    case = dice.case(name)
+    return dice.with_mistake(case) if dice.chance(0.05) else case
