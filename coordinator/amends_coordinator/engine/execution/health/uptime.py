@@ -33,8 +33,9 @@ class UptimeTracker:
         """What was left of each peer's lease when this node last saw that peer."""
 
     def join(self, now: Instant) -> None:
-        """Record that this node has joined, and that its clock is set."""
+        """Record that this node has joined, and that its clock is set. Any earlier time was by the local clock."""
         self._joined_time = now
+        self.current = Uptime(now, now)
 
     def record_members(self, members: Set[NodeId], now: Instant) -> bool:
         """Record the unfenced nodes, and return whether any has left."""
