@@ -289,7 +289,7 @@ bench-barrier: $(VENV)/.ready ## Measure the barrier: one call with and without 
 	@$(RUN)/python -m benchmarks.bench_barrier $(ARGS)
 
 .PHONY: bench-kafka
-bench-kafka: $(VENV)/.ready kafka ## Measure the outbox's relay on Kafka, beside the client alone (1 minute; needs Java 17 and Maven)
+bench-kafka: $(VENV)/.ready kafka ## Measure the outbox's relay on Kafka, beside the client alone (1 minute; needs Java 25 and Maven 3.10)
 	@$(RUN)/python -m benchmarks.bench_kafka $(ARGS)
 
 .PHONY: bench-telemetry
@@ -329,7 +329,7 @@ grpcurl: .tools/bin/grpcurl ## Build the grpcurl that the tests and docs/guides/
 nats-server: .tools/bin/nats-server ## Build the NATS server that the outbox's tests use (needs Go)
 
 .PHONY: kafka
-kafka: .tools/kafka/.ready ## Install the Kafka broker that the tests and bench-kafka use (needs Java 17 and Maven)
+kafka: .tools/kafka/.ready ## Install the Kafka broker that the tests and bench-kafka use (needs Java 25 and Maven 3.10)
 
 .PHONY: trace-picture
 trace-picture: $(VENV)/.ready ## Redraw the README's picture of a rollback (needs Chromium and Jaeger 1's jaeger-all-in-one)
@@ -366,9 +366,9 @@ help-all: ## Show every target
 	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } \
 		/^[a-z][a-z-]*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-GRPCURL_VERSION := v1.9.3
+GRPCURL_VERSION := v1.9.4
 RESTATE_VERSION := 1.8.1
-NATS_VERSION := v2.15.2
+NATS_VERSION := v2.15.4
 # This module version is Jaeger 2.12.0, with the collector components 0.139.0. deploy/compose.yaml uses the same.
 JAEGER_VERSION := v1.75.0
 
@@ -401,7 +401,7 @@ GO_INSTALL = $(GO_SETUP); go install
 # Check the version first, because an older Python cannot parse the tools.
 define check-python
 @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || \
-	{ echo "amends needs Python 3.11 or newer, but $(PYTHON) is older or missing: install it or select it with make PYTHON=python3.12" >&2; exit 1; }
+	{ echo "amends needs Python 3.11 or newer, but $(PYTHON) is older or missing: install it or select it with make PYTHON=python3.15" >&2; exit 1; }
 endef
 
 .PHONY: selected-python

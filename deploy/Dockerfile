@@ -1,5 +1,5 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t amends:0.12.0 .
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /src
 COPY requirements/image.txt requirements/image.txt
 RUN python -m venv /opt/amends && /opt/amends/bin/pip install --no-cache-dir --require-hashes -r requirements/image.txt
@@ -10,7 +10,7 @@ COPY sdk sdk
 COPY coordinator coordinator
 RUN /opt/amends/bin/pip install --no-cache-dir --no-deps --no-build-isolation .
 
-FROM python:3.13-slim AS runtime
+FROM python:3.15-slim AS runtime
 RUN useradd --uid 10001 --home-dir /data amends && install -d -o amends /data
 COPY --from=build /opt/amends /opt/amends
 ENV PATH=/opt/amends/bin:$PATH

@@ -42,7 +42,7 @@ LOCKS = {
         "--extra=prometheus",
         "--group=editable",
         "--constraint",
-        "requirements/image-constraints.txt",
+        "requirements/dev.txt",
     ),
     "requirements/docs.txt": (
         "pyproject.toml",

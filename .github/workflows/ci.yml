@@ -14,7 +14,9 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"  # The code generator has no wheel for Python 3.14 or newer.
+          python-version: |  # The last is the default. The code generator has no wheel for Python 3.14 or newer.
+            3.13
+            3.15
       - run: make -j3 --output-sync check
 
   test:
@@ -39,7 +41,7 @@ jobs:
     timeout-minutes: 120
     # .ci/run installs Debian packages. Ubuntu ships Chromium only as a snap.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v6

@@ -19,7 +19,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make dist
       - run: python tools/check_release.py dist/*.whl "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7

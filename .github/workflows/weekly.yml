@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 240
     # .ci/run installs Debian packages. Ubuntu ships Chromium only as a snap.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged  # debootstrap and buildah mount file systems.
     steps:
       - uses: actions/checkout@v6
@@ -43,7 +43,9 @@ jobs:
           fetch-depth: 0  # The compatibility tests run earlier releases from the history.
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: |  # The last is the default. The code generator has no wheel for Python 3.14 or newer.
+            3.13
+            3.15
       - run: make lock ARGS=--upgrade
       - uses: actions/upload-artifact@v7
         with:

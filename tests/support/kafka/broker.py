@@ -17,7 +17,7 @@ from tests.support.processes import CHECKOUT, free_port, spawn
 from tests.support.waiting import eventually_blocking
 
 JARS = CHECKOUT / ".tools" / "kafka"
-NOT_TESTED = "Kafka is not installed; run `make kafka` (needs Java 17 and Maven)"
+NOT_TESTED = "Kafka is not installed; run `make kafka` (needs Java 25 and Maven 3.10)"
 PASSWORD = "correct-horse-battery"
 BOUND_S = 90
 

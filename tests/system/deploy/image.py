@@ -11,9 +11,10 @@ import pytest
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.system.deploy.containers import DEPLOY
 
-BASE_IMAGE = "docker.io/library/python:3.13-slim"
+PYTHON_VERSION = "3.15"
+BASE_IMAGE = f"docker.io/library/python:{PYTHON_VERSION}-slim"
 DEBIAN_RELEASE = "trixie"
-"""The release that has the base image's version of Python."""
+PROGRAMS = ("buildah", "debootstrap", "micromamba")
 PIP_FILES = ("/etc/pip.conf", "~/.config/pip/pip.conf", "~/.pip/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
 
 
@@ -21,8 +22,8 @@ class Images:
     """The Dockerfile's two images, stored and unpacked in `folder`."""
 
     def __init__(self, folder):
-        if os.geteuid() != 0 or not (shutil.which("buildah") and shutil.which("debootstrap")):
-            pytest.skip("building the image needs root, buildah and debootstrap; `.ci/run exhaustive` installs them")
+        if os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)):
+            pytest.skip(f"building the image needs root and {', '.join(PROGRAMS)}; `.ci/run exhaustive` runs this test")
         self._folder = folder
         self._pip_variables = {name: value for name, value in os.environ.items() if name.startswith("PIP_")}
         self.roots = {}
@@ -45,13 +46,14 @@ class Images:
         return spawn_async(*chroot, "env", directory, *command, env=variables, stdout=subprocess.PIPE)
 
     def _build_base(self):
-        """Store Debian and its Python under the name of the Dockerfile's base image."""
+        """Store Debian and conda-forge's Python under the name of the Dockerfile's base image."""
         container = self._buildah("from", "scratch")
         root = self._buildah("mount", container)
-        packages = "--include=python3-venv,python-is-python3,ca-certificates"
-        subprocess.run(["debootstrap", "--variant=minbase", packages, DEBIAN_RELEASE, root], check=True)
+        subprocess.check_call(["debootstrap", "--variant=minbase", "--include=ca-certificates", DEBIAN_RELEASE, root])
+        prefixes = [f"--prefix={root}/opt/python", "--relocate-prefix=/opt/python"]
+        subprocess.check_call(["micromamba", "create", "-qy", *prefixes, "-c", "conda-forge", f"python={PYTHON_VERSION}"])
 
-        variables = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", **self._pip_variables}
+        variables = {"PATH": "/opt/python/bin:/usr/sbin:/usr/bin", **self._pip_variables}
         self._buildah("config", *(f"--env={name}={value}" for name, value in variables.items()), container)
         self._buildah("commit", "--rm", container, BASE_IMAGE)
 
