@@ -62,6 +62,12 @@ class Vault(VaultServiceServicer):
         return ImportResponse()
 
 
+def signed(claims, key, algorithm, **headers):
+    """Return a JWT. Every supported PyJWT takes a `PyJWK` without a warning."""
+    jwk = jwt.PyJWK(jwt.get_algorithm_by_name(algorithm).to_jwk(key, as_dict=True), algorithm)
+    return jwt.encode(claims, jwk, algorithm, headers=headers)
+
+
 class Issuer:
     """An identity provider with one key."""
 
@@ -81,7 +87,7 @@ class Issuer:
             "exp": time.time() + 600,
         } | changes
         present = {name: value for name, value in claims.items() if value is not None}
-        return jwt.encode(present, self.key, "ES256", headers={"kid": self.kid})
+        return signed(present, self.key, "ES256", kid=self.kid)
 
 
 class Site:

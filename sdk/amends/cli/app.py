@@ -17,7 +17,7 @@ from amends.cli.lazy_commands import LazyCommands
 app = typer.Typer(
     name="amends",
     cls=LazyCommands,
-    help="Run a saga coordinator, check definitions, and start, inspect and repair sagas.",
+    description="Run a saga coordinator, check definitions, and start, inspect and repair sagas.",
     no_args_is_help=True,
     add_completion=False,
     # Plain text reads the same in terminals, logs and pipes.
@@ -37,18 +37,21 @@ def options(
     context: typer.Context,
     *,
     show_version: Annotated[
-        bool, typer.Option("--version", help="Print the version of amends.", is_eager=True, callback=_print_version)
+        bool,
+        typer.Option("--version", description="Print the version of amends.", is_eager=True, callback=_print_version),
     ] = False,
     token_file: Annotated[
-        str | None, typer.Option(metavar="FILE", help="The bearer token (AMENDS_TOKEN_FILE, or AMENDS_TOKEN).")
+        str | None, typer.Option(metavar="FILE", description="The bearer token (AMENDS_TOKEN_FILE, or AMENDS_TOKEN).")
     ] = None,
-    ca_file: Annotated[str | None, typer.Option(metavar="FILE", help="The coordinator's CA (AMENDS_CA_FILE).")] = None,
+    ca_file: Annotated[
+        str | None, typer.Option(metavar="FILE", description="The coordinator's CA (AMENDS_CA_FILE).")
+    ] = None,
     cert_file: Annotated[
-        str | None, typer.Option(metavar="FILE", help="Client certificate (AMENDS_CERT_FILE).")
+        str | None, typer.Option(metavar="FILE", description="Client certificate (AMENDS_CERT_FILE).")
     ] = None,
-    key_file: Annotated[str | None, typer.Option(metavar="FILE", help="Its key (AMENDS_KEY_FILE).")] = None,
-    tls: Annotated[bool | None, typer.Option("--tls/--no-tls", help="Force TLS on or off (AMENDS_TLS).")] = None,
-    reveal: Annotated[bool, typer.Option("--reveal", help="Show redacted fields. Only operators may.")] = False,
+    key_file: Annotated[str | None, typer.Option(metavar="FILE", description="Its key (AMENDS_KEY_FILE).")] = None,
+    tls: Annotated[bool | None, typer.Option("--tls/--no-tls", description="Force TLS on or off (AMENDS_TLS).")] = None,
+    reveal: Annotated[bool, typer.Option("--reveal", description="Show redacted fields. Only operators may.")] = False,
 ) -> None:
     """Declare the global options."""
     files = {"token_file": token_file, "ca_file": ca_file, "cert_file": cert_file, "key_file": key_file}

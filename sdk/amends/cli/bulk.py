@@ -22,9 +22,9 @@ REFUSALS_SHOWN = 20
 SHOWN_IDS = 50
 
 IdOrFilters = Annotated[
-    str | None, typer.Argument(metavar="ID", callback=trimmed, help="The saga's id, in place of filters.")
+    str | None, typer.Argument(metavar="ID", callback=trimmed, description="The saga's id, in place of filters.")
 ]
-Rate = Annotated[float, typer.Option(metavar="N", help="Maximum number of sagas per second.")]
+Rate = Annotated[float, typer.Option(metavar="N", description="Maximum number of sagas per second.")]
 
 
 def require_id_or_filters(context: typer.Context, saga_id: str | None, filters: ListSagasRequest) -> None:

@@ -81,5 +81,5 @@ def _load(name: str, command: Command) -> object:
     if isinstance(implementation, typer.Typer):
         parent.add_typer(implementation, name=name)
     else:
-        parent.command(name, short_help=command.summary)(implementation)
+        parent.command(name, summary=command.summary)(implementation)
     return typer.main.get_group(parent).commands[name]

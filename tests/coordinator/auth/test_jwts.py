@@ -16,7 +16,7 @@ from amends.cli.operator.connection import Connection
 from amends.v1.operator_service_pb2 import GetCallerRequest
 from amends_coordinator.auth import jwts
 from amends_coordinator.auth.errors import KeysUnavailableError, UnauthenticatedError
-from tests.support.security import INPUT, ISSUER, Issuer, store
+from tests.support.security import INPUT, ISSUER, Issuer, signed, store
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.security, pytest.mark.version_matrix]
@@ -38,7 +38,7 @@ async def test_invalid_tokens_are_refused_with_the_reason(site):
         sign(sub="a\x00"): "printable",
         Issuer().sign(): "known key",
         jwt.encode(CLAIMS, None, "none"): "known key",
-        jwt.encode(CLAIMS, "s" * 32, "HS256"): "known key",
+        signed(CLAIMS, "s" * 32, "HS256"): "known key",
         "a.b.c": "malformed",
     }.items():
         with pytest.raises(UnauthenticatedError, match=message):
@@ -62,7 +62,8 @@ async def test_rsa_key_without_alg_beside_unusable_keys(site):
     public = jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key(), as_dict=True)
     (site.folder / "jwks.json").write_text(json.dumps({"keys": [public | {"alg": "RSA-OAEP"}, {"kty": "new"}, public]}))
     for algorithm in ("RS256", "PS256"):
-        assert (await verifier(site.settings["jwks"]).verify(jwt.encode(CLAIMS, key, algorithm))).subject == "user-1"
+        token = signed(CLAIMS, key, algorithm)
+        assert (await verifier(site.settings["jwks"]).verify(token)).subject == "user-1"
 
 
 class Provider(BaseHTTPRequestHandler):

@@ -121,11 +121,11 @@ async def test_lost_write_acknowledgements_apply_each_decision_once(number: int)
     async with running_engine(FaultyLedger(plan)) as node:
         ends = await run_many(node, 3)
         assert {stored.saga.state for stored in ends} == {COMMITTED}
-        for stored in ends:
-            assert node.participants.sides(stored.saga.id) == ["a/action#1", "b/action#1"]
-            versions = [write.seen_version for write in plan.appended if write.saga.id == stored.saga.id]
+        for end in ends:
+            assert node.participants.sides(end.saga.id) == ["a/action#1", "b/action#1"]
+            versions = [write.seen_version for write in plan.appended if write.saga.id == end.saga.id]
             assert sorted(set(versions)) == [1, 2], "two decisions, however often they were sent"
-            assert stored.version == 3
+            assert end.version == 3
         assert not node.telemetry.failures
 
 

@@ -51,7 +51,9 @@ class Images:
         root = self._buildah("mount", container)
         subprocess.check_call(["debootstrap", "--variant=minbase", "--include=ca-certificates", DEBIAN_RELEASE, root])
         prefixes = [f"--prefix={root}/opt/python", "--relocate-prefix=/opt/python"]
-        subprocess.check_call(["micromamba", "create", "-qy", *prefixes, "-c", "conda-forge", f"python={PYTHON_VERSION}"])
+        subprocess.check_call(
+            ["micromamba", "create", "-qy", *prefixes, "-c", "conda-forge", f"python={PYTHON_VERSION}"]
+        )
 
         variables = {"PATH": "/opt/python/bin:/usr/sbin:/usr/bin", **self._pip_variables}
         self._buildah("config", *(f"--env={name}={value}" for name, value in variables.items()), container)

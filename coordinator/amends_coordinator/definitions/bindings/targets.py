@@ -6,7 +6,7 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from amends._protocol.payloads.rules import empty_scalar, value_field
 from amends_coordinator.definitions.bindings.moves import ABSENT, Move, Value, Write, move, reader, writer
@@ -146,7 +146,8 @@ def _key(field: FieldDescriptor, text: str) -> str | int:
     if shape.form == "map" and field.message_type is not None:
         with suppress(TypeError, ValueError):
             key: str | int = json.loads(text)
-            message_class(field.message_type)(key=key)  # checks the range
+            entry_class: Any = message_class(field.message_type)
+            entry_class(key=key)  # checks the range
             key_type = {"string": str, "bool": bool}.get(shape.key, int)
             if type(key) is key_type:
                 return key

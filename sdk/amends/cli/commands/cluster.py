@@ -21,7 +21,7 @@ node_commands = command_group("Inspect the coordinator nodes of a ledger.")
 @node_commands.command("list")
 @run_async
 async def list_nodes(
-    show_all: Annotated[bool, typer.Option("--all", help="Include nodes that have stopped or crashed.")] = False,
+    show_all: Annotated[bool, typer.Option("--all", description="Include nodes that have stopped or crashed.")] = False,
     as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:

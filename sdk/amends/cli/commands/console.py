@@ -31,14 +31,17 @@ from amends.errors import CredentialsError, EmbeddedError, InvalidAddressError
 
 def console(
     *,
-    host: Annotated[str, typer.Option(callback=trimmed, help="The address to listen on.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65_535, help="The port. 0 picks a free one.")] = DEFAULT_PORT,
+    host: Annotated[str, typer.Option(callback=trimmed, description="The address to listen on.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(ge=0, le=65_535, description="The port. 0 picks a free one.")] = DEFAULT_PORT,
     public_url: Annotated[
-        str, typer.Option(metavar="URL", callback=trimmed, help="The URL of the console's TLS proxy, without a path.")
+        str,
+        typer.Option(
+            metavar="URL", callback=trimmed, description="The URL of the console's TLS proxy, without a path."
+        ),
     ] = "",
     trace_url: TraceUrl = "",
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Serve other machines without HTTPS or authentication.")
+        bool, typer.Option("--insecure", description="Serve other machines without HTTPS or authentication.")
     ] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:

@@ -103,8 +103,8 @@ async def _default_version(api: Connection, name: str) -> str:
 @definition_commands.command("list")
 @run_async
 async def list_definitions(
-    name: Annotated[str, typer.Option(callback=trimmed, help="Only versions of this definition.")] = "",
-    limit: Annotated[int, typer.Option(min=1, help="Maximum number of versions.")] = DEFAULT_LIMIT,
+    name: Annotated[str, typer.Option(callback=trimmed, description="Only versions of this definition.")] = "",
+    limit: Annotated[int, typer.Option(ge=1, description="Maximum number of versions.")] = DEFAULT_LIMIT,
     as_json: AsJson = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
@@ -154,10 +154,12 @@ def _cells(definition: SagaDefinition, is_default: bool) -> list[Text]:
 @definition_commands.command()
 def get(
     name: Annotated[
-        str, typer.Argument(metavar="NAME", callback=trimmed, help="Name of the definition.", show_default=False)
+        str, typer.Argument(metavar="NAME", callback=trimmed, description="Name of the definition.", show_default=False)
     ],
-    version: Annotated[str, typer.Option(callback=trimmed, help="Show this version instead of the default.")] = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON that `definition apply` accepts.")] = False,
+    version: Annotated[
+        str, typer.Option(callback=trimmed, description="Show this version instead of the default.")
+    ] = "",
+    as_json: Annotated[bool, typer.Option("--json", description="Print JSON that `definition apply` accepts.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Explain a registered definition, as `amends check` does."""

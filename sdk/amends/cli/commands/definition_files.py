@@ -26,14 +26,17 @@ from amends.v1.saga_definition_pb2 import SagaDefinition
 
 Descriptors = Annotated[
     list[Path] | None,
-    typer.Option(metavar="FILE", parser=user_path, help="Types for JSON definitions, from protoc --include_imports."),
+    typer.Option(
+        metavar="FILE", parser=user_path, description="Types for JSON definitions, from protoc --include_imports."
+    ),
 ]
 Protos = Annotated[
-    list[Path] | None, typer.Option("--proto", metavar="FILE", parser=user_path, help="Types for JSON definitions.")
+    list[Path] | None,
+    typer.Option("--proto", metavar="FILE", parser=user_path, description="Types for JSON definitions."),
 ]
 Includes = Annotated[
     list[Path] | None,
-    typer.Option("-I", "--include", metavar="PATH", parser=user_path, help="Proto import path.  [default: .]"),
+    typer.Option("-I", "--include", metavar="PATH", parser=user_path, description="Proto import path.  [default: .]"),
 ]
 
 

@@ -13,8 +13,10 @@ from amends.cli.options import user_path
 
 
 def export(
-    module: Annotated[str, typer.Argument(help="A module with services or sagas: package.module or path/to/file.py.")],
-    out: Annotated[Path, typer.Option(metavar="PATH", parser=user_path, help="The folder to write to.")] = Path(
+    module: Annotated[
+        str, typer.Argument(description="A module with services or sagas: package.module or path/to/file.py.")
+    ],
+    out: Annotated[Path, typer.Option(metavar="PATH", parser=user_path, description="The folder to write to.")] = Path(
         "protos"
     ),
 ) -> None:

@@ -53,14 +53,16 @@ STUBS = {Handlers.ASYNC: "quiet,only_async", Handlers.PLAIN: "quiet,only_sync", 
 def generate(
     protos: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="PROTO...", parser=user_path, help="Protos to generate from.", show_default=False),
+        typer.Argument(
+            metavar="PROTO...", parser=user_path, description="Protos to generate from.", show_default=False
+        ),
     ] = None,
     out: Annotated[
         Path,
         typer.Option(
             metavar="PATH",
             parser=user_path,
-            help="Folder for the modules; they keep the protos' relative paths.",
+            description="Folder for the modules; they keep the protos' relative paths.",
             show_default=".",
         ),
     ] = Path(),
@@ -71,24 +73,26 @@ def generate(
             "--include",
             metavar="PATH",
             parser=user_path,
-            help="Folder that imports are relative to; may be repeated.  [default: .]",
+            description="Folder that imports are relative to; may be repeated.  [default: .]",
         ),
     ] = None,
     handlers: Annotated[
         Handlers,
-        typer.Option(case_sensitive=False, help="Handler style in the type stubs: `async def`, plain `def`, or both."),
+        typer.Option(
+            case_sensitive=False, description="Handler style in the type stubs: `async def`, plain `def`, or both."
+        ),
     ] = Handlers.ASYNC,
     package: Annotated[
         bool | None,
         typer.Option(
-            help="Write type stubs for importing OUT as a package (app.gen), not for putting it on the import path. "
-            "[default: if OUT has an __init__.py or is nested, like app/gen]",
+            description="Write type stubs for importing OUT as a package (app.gen), "
+            "not for putting it on the import path. [default: if OUT has an __init__.py or is nested, like app/gen]",
             show_default=False,
         ),
     ] = None,
     show_include: Annotated[
         bool,
-        typer.Option("--show-include", help="Print the -I folder for running protoc yourself, and exit."),
+        typer.Option("--show-include", description="Print the -I folder for running protoc yourself, and exit."),
     ] = False,
 ) -> None:
     """Generate Python modules and typed stubs from your protos, which may import "amends/v1/annotations.proto"."""

@@ -20,9 +20,9 @@ from amends.cli.options import AsJson, Reason, command_group, login_name, trimme
 from amends.cli.render.terminal import columns, print_lines
 from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest
 
-Scope = Annotated[str, typer.Argument(metavar="SCOPE", help="participant, definition or everything.")]
+Scope = Annotated[str, typer.Argument(metavar="SCOPE", description="participant, definition or everything.")]
 Target = Annotated[
-    str, typer.Argument(metavar="[NAME]", callback=trimmed, help="The participant's or definition's name.")
+    str, typer.Argument(metavar="[NAME]", callback=trimmed, description="The participant's or definition's name.")
 ]
 
 hold_commands = command_group("Pause and resume calls to participants.")

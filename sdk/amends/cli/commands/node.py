@@ -21,29 +21,33 @@ from amends.cli.signals import default_sigint
 
 DEV_LEDGER = ".amends-dev.db"
 
-Port = Annotated[int | None, typer.Option(help="The port to listen on. 0 picks a free port (AMENDS_PORT).")]
+Port = Annotated[int | None, typer.Option(description="The port to listen on. 0 picks a free port (AMENDS_PORT).")]
 LedgerUrl = Annotated[
-    str | None, typer.Option(metavar="URL", help="sqlite:///PATH or postgresql://HOST/DATABASE (AMENDS_LEDGER_URL).")
+    str | None,
+    typer.Option(metavar="URL", description="sqlite:///PATH or postgresql://HOST/DATABASE (AMENDS_LEDGER_URL)."),
 ]
 
 
 def serve(
     *,
-    host: Annotated[str | None, typer.Option(help="The address to listen on (AMENDS_HOST).")] = None,
+    host: Annotated[str | None, typer.Option(description="The address to listen on (AMENDS_HOST).")] = None,
     port: Port = None,
     ledger_url: LedgerUrl = None,
     workers: Annotated[
-        int | None, typer.Option(metavar="N", help="Run N nodes behind the port. Needs PostgreSQL (AMENDS_WORKERS).")
+        int | None,
+        typer.Option(metavar="N", description="Run N nodes behind the port. Needs PostgreSQL (AMENDS_WORKERS)."),
     ] = None,
     insecure: Annotated[
         bool | None,
-        typer.Option("--insecure", help="Allow a non-loopback host without full TLS or authentication."),
+        typer.Option("--insecure", description="Allow a non-loopback host without full TLS or authentication."),
     ] = None,
     start_held: Annotated[
-        bool | None, typer.Option("--start-held", help="Place a hold on everything first, as after a restore.")
+        bool | None, typer.Option("--start-held", description="Place a hold on everything first, as after a restore.")
     ] = None,
-    log_level: Annotated[str | None, typer.Option(metavar="LEVEL", help="debug, info, warning or error.")] = None,
-    log_format: Annotated[str | None, typer.Option(metavar="FORMAT", help="console or json.")] = None,
+    log_level: Annotated[
+        str | None, typer.Option(metavar="LEVEL", description="debug, info, warning or error.")
+    ] = None,
+    log_format: Annotated[str | None, typer.Option(metavar="FORMAT", description="console or json.")] = None,
 ) -> None:
     """Run a coordinator until Ctrl-C or SIGTERM.
 
@@ -84,11 +88,14 @@ def migrate(ledger_url: LedgerUrl = None) -> None:
 
 def dev(
     port: Port = None,
-    keep: Annotated[bool, typer.Option("--keep", help=f"Keep the ledger in {DEV_LEDGER} between runs.")] = False,
-    ledger_url: Annotated[str, typer.Option(metavar="URL", help="Use this ledger instead of a temporary one.")] = "",
-    console: Annotated[bool, typer.Option(help="Serve the web console, if its extra is installed.")] = True,
+    keep: Annotated[bool, typer.Option("--keep", description=f"Keep the ledger in {DEV_LEDGER} between runs.")] = False,
+    ledger_url: Annotated[
+        str, typer.Option(metavar="URL", description="Use this ledger instead of a temporary one.")
+    ] = "",
+    console: Annotated[bool, typer.Option(description="Serve the web console, if its extra is installed.")] = True,
     breakpoints: Annotated[
-        bool | None, typer.Option("--breakpoints", help="Let steps and saga functions stop in a debugger for an hour.")
+        bool | None,
+        typer.Option("--breakpoints", description="Let steps and saga functions stop in a debugger for an hour."),
     ] = None,
 ) -> None:
     """Run a development coordinator that prints saga events.

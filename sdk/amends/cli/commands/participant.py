@@ -32,7 +32,7 @@ from amends.v1.registry_service_pb2 import (
 ADD_TIMEOUT_S = 30.0  # the coordinator may query the participant's server reflection first
 
 Name = Annotated[
-    str, typer.Argument(metavar="NAME", callback=trimmed, help="The participant's name.", show_default=False)
+    str, typer.Argument(metavar="NAME", callback=trimmed, description="The participant's name.", show_default=False)
 ]
 
 participant_commands = command_group("List participants, and add or remove static ones.")
@@ -42,30 +42,47 @@ participant_commands = command_group("List participants, and add or remove stati
 def add(  # noqa: PLR0913, PLR0917 - one argument per option
     name: Name,
     target: Annotated[
-        str, typer.Option(metavar="HOST:PORT", callback=trimmed, help="The address. dns:///HOST:PORT is re-resolved.")
+        str,
+        typer.Option(
+            metavar="HOST:PORT", callback=trimmed, description="The address. dns:///HOST:PORT is re-resolved."
+        ),
     ],
-    tls: Annotated[bool, typer.Option("--tls", help="Use TLS. The next four options imply it.")] = False,
-    ca_file: Annotated[str, typer.Option(metavar="NAME", help="CA certificates.  [default: gRPC's roots]")] = "",
-    client_certificate_file: Annotated[str, typer.Option(metavar="NAME", help="Certificate chain for mTLS.")] = "",
-    client_key_file: Annotated[str, typer.Option(metavar="NAME", help="Private key for mTLS.")] = "",
-    server_name: Annotated[str, typer.Option(metavar="HOST", help="Expected name in the server's certificate.")] = "",
-    insecure: Annotated[bool, typer.Option("--insecure", help="Allow plaintext calls to another machine.")] = False,
-    forward_baggage: Annotated[bool, typer.Option("--forward-baggage", help="Send each saga's W3C baggage.")] = False,
+    tls: Annotated[bool, typer.Option("--tls", description="Use TLS. The next four options imply it.")] = False,
+    ca_file: Annotated[str, typer.Option(metavar="NAME", description="CA certificates.  [default: gRPC's roots]")] = "",
+    client_certificate_file: Annotated[
+        str, typer.Option(metavar="NAME", description="Certificate chain for mTLS.")
+    ] = "",
+    client_key_file: Annotated[str, typer.Option(metavar="NAME", description="Private key for mTLS.")] = "",
+    server_name: Annotated[
+        str, typer.Option(metavar="HOST", description="Expected name in the server's certificate.")
+    ] = "",
+    insecure: Annotated[
+        bool, typer.Option("--insecure", description="Allow plaintext calls to another machine.")
+    ] = False,
+    forward_baggage: Annotated[
+        bool, typer.Option("--forward-baggage", description="Send each saga's W3C baggage.")
+    ] = False,
     header: Annotated[
         list[str] | None,
-        typer.Option(metavar="KEY=VALUE", help="Metadata for every call. Not for secrets. Repeatable."),
+        typer.Option(metavar="KEY=VALUE", description="Metadata for every call. Not for secrets. Repeatable."),
     ] = None,
-    token_file: Annotated[str, typer.Option(metavar="NAME", help="Bearer token for every call. Requires TLS.")] = "",
-    capacity: Annotated[int, typer.Option(min=0, max=2**31 - 1, help="Maximum concurrent calls. 0 is unlimited.")] = 0,
+    token_file: Annotated[
+        str, typer.Option(metavar="NAME", description="Bearer token for every call. Requires TLS.")
+    ] = "",
+    capacity: Annotated[
+        int, typer.Option(ge=0, le=2**31 - 1, description="Maximum concurrent calls. 0 is unlimited.")
+    ] = 0,
     service: Annotated[
-        list[str] | None, typer.Option(metavar="FULL.NAME", help="A service to register. Repeatable.  [default: all]")
+        list[str] | None,
+        typer.Option(metavar="FULL.NAME", description="A service to register. Repeatable.  [default: all]"),
     ] = None,
     descriptors: Annotated[
         list[Path] | None,
-        typer.Option(metavar="FILE", parser=user_path, help="A descriptor set from protoc --include_imports."),
+        typer.Option(metavar="FILE", parser=user_path, description="A descriptor set from protoc --include_imports."),
     ] = None,
     proto: Annotated[
-        list[Path] | None, typer.Option(metavar="FILE", parser=user_path, help="A .proto file with the services.")
+        list[Path] | None,
+        typer.Option(metavar="FILE", parser=user_path, description="A .proto file with the services."),
     ] = None,
     include: Includes = None,
     coordinator: Coordinator = DEFAULT_COORDINATOR,

@@ -28,9 +28,11 @@ async def purge(
     context: typer.Context,
     saga_id: IdOrFilters = None,
     reason: Reason,
-    yes: Annotated[bool, typer.Option("--yes", help="Confirm the purge. Without it, nothing is erased.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", description="Confirm the purge. Without it, nothing is erased.")
+    ] = False,
     rate: Rate = DEFAULT_RATE_PER_S,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check each saga, and erase nothing.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="Check each saga, and erase nothing.")] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """Erase the payloads, labels and calls of ended sagas now. Safe to interrupt and repeat.

@@ -23,5 +23,5 @@ class _SagaCommands(LazyGroup):
 
 
 saga_commands = typer.Typer(
-    cls=_SagaCommands, help="Start, inspect and control sagas.", no_args_is_help=True, rich_markup_mode=None
+    cls=_SagaCommands, description="Start, inspect and control sagas.", no_args_is_help=True, rich_markup_mode=None
 )

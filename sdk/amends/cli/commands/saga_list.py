@@ -25,10 +25,12 @@ async def list_sagas(
     *,
     limit: Annotated[
         int | None,
-        typer.Option(min=1, help=f"Maximum number of sagas.  [default: {DEFAULT_LIMIT}, or all with --json]"),
+        typer.Option(ge=1, description=f"Maximum number of sagas.  [default: {DEFAULT_LIMIT}, or all with --json]"),
     ] = None,
-    lists_all: Annotated[bool, typer.Option("--all", help="List every matching saga.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON per saga, with payloads.")] = False,
+    lists_all: Annotated[bool, typer.Option("--all", description="List every matching saga.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", description="Print one line of JSON per saga, with payloads.")
+    ] = False,
     coordinator: Coordinator = DEFAULT_COORDINATOR,
 ) -> None:
     """List the sagas that match all filters, newest first.

@@ -31,9 +31,9 @@ LIMIT_HELP = f"Maximum number of sagas.  [default: one screen, or {DEFAULT_LIMIT
 def watch(
     filters: ListSagasRequest,
     saga_id: Annotated[
-        str | None, typer.Argument(metavar="ID", callback=trimmed, help="The saga's id.", show_default=False)
+        str | None, typer.Argument(metavar="ID", callback=trimmed, description="The saga's id.", show_default=False)
     ] = None,
-    limit: Annotated[int, typer.Option(min=0, show_default=False, help=LIMIT_HELP)] = 0,
+    limit: Annotated[int, typer.Option(ge=0, show_default=False, description=LIMIT_HELP)] = 0,
     *,
     all_calls: AllCalls = False,
     steps: Steps = None,

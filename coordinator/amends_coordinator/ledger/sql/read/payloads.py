@@ -215,7 +215,8 @@ def _large_value(connection: Connection, table: Table, name: str, row: RowMappin
     """Read one payload. PostgreSQL's driver would hold five times its size. SQLite would read all of it per slice."""
     is_row = [column == row[column.name] for column in table.primary_key]
     if connection.dialect.name == "sqlite":
-        return connection.scalar(select(table.c[name]).where(*is_row))
+        whole: bytes | None = connection.scalar(select(table.c[name]).where(*is_row))
+        return whole
     buffer = io.BytesIO()
     while True:
         piece = func.substr(table.c[name], buffer.tell() + 1, SLICE_BYTES, type_=LargeBinary())

@@ -27,7 +27,7 @@ from amends.testing._runtime.in_process import ProcessDied
 from amends_coordinator.rehearsal import Answer, Outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
+    from collections.abc import Awaitable, Callable, Generator, Sequence
 
     from amends._steps.failure_points import AfterEffect, Failure, Point
     from amends.testing._matrix.injection.faults import Controls, Send
@@ -120,7 +120,7 @@ class PointFault(Injector):
         self._end_s: float | None = None
 
     @property
-    def identity(self) -> Hashable:
+    def identity(self) -> tuple[object, ...]:
         """See `Injector`."""
         return (super().identity, self.spec)
 
