@@ -43,7 +43,7 @@ async def check_langgraph() -> None:
         f"amends.langgraph cannot follow langgraph {version}, which fails its self-check: "
         f'upgrade amends, or run: pip install "langgraph=={TESTED_VERSION}.*"'
     )
-    probes = _probe_tasks, _probe_resume, _probe_checkpoints, _probe_retry, _probe_agent
+    probes = _probe_tasks, _probe_resume, _probe_checkpoints, _probe_edit, _probe_retry, _probe_agent
     try:
         # A new context has none of the caller's callbacks.
         results = [await asyncio.create_task(probe(), context=Context()) for probe in probes]
@@ -156,8 +156,6 @@ async def _probe_checkpoints() -> bool:
     await graph.ainvoke({"key": 1}, config)
     paused = await graph.aget_state(config)
     head = cast("CheckpointTuple", await saver.aget_tuple(config))
-    await graph.aupdate_state(config, {"key": 2}, as_node=START)
-    edited = cast("CheckpointTuple", await saver.aget_tuple(head.config))
     await graph.ainvoke(Command(resume=True), config)
     channels = {channel for saved in saver.list(config) for _, channel, _ in saved.pending_writes or ()}
     questions = lg.handler_questions(head, {task.id for task in paused.tasks})
@@ -166,10 +164,23 @@ async def _probe_checkpoints() -> bool:
         and [question.value for question in questions] == ["handler"]
         and lg.DELTA_COUNTERS_KEY in lg.fork_metadata(head)
         and lg.last_node(head) == START
-        and lg.has_edit_of_other_node(edited)
         and lg.apply_update(graph, paused, head, Command(update={"key": 2})) == {"key": 2}
         and lg.effective_input({"key": 1, "other": 2}, graph) == {"key": 1}
     )
+
+
+async def _probe_edit() -> bool:
+    async def node(_: object) -> None:
+        """Wait behind a breakpoint."""
+
+    saver = InMemorySaver()
+    builder: Any = StateGraph(cast("Any", dict))
+    graph = builder.add_node(node).add_edge(START, "node").compile(saver, interrupt_before=["node"])
+    config = cast("Any", {"configurable": {"thread_id": "1"}})
+    await graph.ainvoke({}, config)
+    paused = await graph.aget_state(config)
+    await graph.aupdate_state(config, {"key": 1}, as_node=START)
+    return lg.has_edit_of_other_node(cast("CheckpointTuple", await saver.aget_tuple(paused.config)))
 
 
 async def _probe_retry() -> bool:

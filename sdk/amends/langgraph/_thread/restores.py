@@ -66,13 +66,13 @@ async def restore(
     end = next((index for index, saved in enumerate(path) if _is_plain_run(saved)), len(path))
     saga_runs = path[:end]
     plain_runs = path[end:]
-    start, values = _before_undone_work(saga_runs, min(cutoffs.values()), keys, is_root=is_root)
+    start, values = _before_undone_work(thread, saga_runs, min(cutoffs.values()), keys, is_root=is_root)
     if plain_runs:  # `graph.ainvoke` has continued from the undone work
         start = head
         latest = head.checkpoint["channel_values"]
         undone = saga_runs[-1].checkpoint["channel_values"]
         values = _revert(thread, latest, undone, values)
-        given = _caller_writes(plain_runs, keys)
+        given = _caller_writes(thread, plain_runs, keys)
         values |= {key: latest[key] for key in given.keys() & latest}
     await _store_fork(thread, namespace, start, values, head=head.checkpoint, undone_saga_id=next(iter(cutoffs)))
 
@@ -137,7 +137,7 @@ def _is_plain_run(checkpoint: CheckpointTuple) -> bool:
 
 
 def _before_undone_work(
-    path: Sequence[CheckpointTuple], cutoff: str, keys: Container[str], *, is_root: bool
+    thread: Thread, path: Sequence[CheckpointTuple], cutoff: str, keys: Container[str], *, is_root: bool
 ) -> tuple[CheckpointTuple, dict[str, Any]]:
     """Return the last checkpoint up to `cutoff` with no unanswered tool call, and its values with the later edits."""
     # The caller's input stays. A subgraph's input is a node's work.
@@ -150,18 +150,23 @@ def _before_undone_work(
             start = index
     is_pruned = path[0].checkpoint["id"] > cutoff and path[0].metadata.get("source") != "input"
     values = {} if is_pruned else path[start].checkpoint["channel_values"]
-    return path[start], values | _caller_writes(path[start:], keys)
+    return path[start], values | _caller_writes(thread, path[start:], keys)
 
 
-def _caller_writes(path: Sequence[CheckpointTuple], keys: Container[str]) -> dict[str, Any]:
+def _caller_writes(thread: Thread, path: Sequence[CheckpointTuple], keys: Container[str]) -> dict[str, Any]:
     """Return what inputs, `update_state` and `Command` have written to `keys` since the first checkpoint."""
     edits = dict(command_writes(path[0]))
     for parent, saved in pairwise(path):
+        before = parent.checkpoint["channel_versions"]
+        after = saved.checkpoint["channel_versions"]
+        values = saved.checkpoint["channel_values"]
+        changed = {key: value for key, value in values.items() if key in keys and after.get(key) != before.get(key)}
         if is_from_caller(saved, parent):
-            before = parent.checkpoint["channel_versions"]
-            after = saved.checkpoint["channel_versions"]
-            values = saved.checkpoint["channel_values"]
-            edits |= {key: value for key, value in values.items() if after.get(key) != before.get(key)}
+            edits |= changed
+        elif saved.metadata.get("source") == "update":
+            # In a graph with a `DeltaChannel`, an edit stores no writes. A value that no task wrote is the edit's.
+            written = {(key, thread.digest(value)) for _, key, value in parent.pending_writes or () if key in changed}
+            edits |= {key: value for key, value in changed.items() if (key, thread.digest(value)) not in written}
         edits.update(command_writes(saved))
     return {key: value for key, value in edits.items() if key in keys}
 
