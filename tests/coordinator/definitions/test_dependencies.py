@@ -119,13 +119,13 @@ KINDS = st.sampled_from(
 def test_rejectable_steps_precede_the_point_of_no_return(data: st.DataObject) -> None:
     """Covers S6."""
     written = pb.SagaDefinition(name="trip", input_type=f"{PACKAGE}.Trip")
-    for index in range(data.draw(st.integers(1, 6), "steps")):
-        one = written.steps.add(name=f"s{index}", kind=data.draw(KINDS, "kind"))
+    for index in range(data.draw(st.integers(1, 6), label="steps")):
+        one = written.steps.add(name=f"s{index}", kind=data.draw(KINDS, label="kind"))
         one.action.method = f"{SERVICE}/Everything"
         if one.kind == pb.STEP_KIND_COMPENSATABLE:
             one.compensation.method = f"{SERVICE}/Close"
-        if index and data.draw(st.booleans(), "says after"):
-            one.after.extend(data.draw(st.lists(st.sampled_from([f"s{each}" for each in range(index)])), "after"))
+        if index and data.draw(st.booleans(), label="says after"):
+            one.after.extend(data.draw(st.lists(st.sampled_from([f"s{each}" for each in range(index)])), label="after"))
             one.after_none = not one.after
 
     try:

@@ -122,13 +122,13 @@ def test_validation_stops_after_200_violations() -> None:
 @pytest.mark.slow
 def test_corrupted_definition_never_crashes_validation(data: st.DataObject) -> None:
     """Covers L2."""
-    written = definition(data.draw(st.sampled_from([TRIP, RICH, HEAD + HELD]), "definition"))
-    if data.draw(st.booleans(), "carries its descriptors"):
+    written = definition(data.draw(st.sampled_from([TRIP, RICH, HEAD + HELD]), label="definition"))
+    if data.draw(st.booleans(), label="carries its descriptors"):
         written.descriptors.CopyFrom(ANNOUNCED)
     content = bytearray(written.SerializeToString())
-    for _ in range(data.draw(st.integers(1, 3), "damages")):
-        place = data.draw(st.integers(0, len(content) - 1), "place")
-        content[place] = data.draw(st.integers(0, 255), "byte")
+    for _ in range(data.draw(st.integers(1, 3), label="damages")):
+        place = data.draw(st.integers(0, len(content) - 1), label="place")
+        content[place] = data.draw(st.integers(0, 255), label="byte")
 
     damaged = pb.SagaDefinition()
     try:

@@ -5,6 +5,7 @@ from typing import Annotated
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langchain_core.tools import tool
+from langgraph.channels import DeltaChannel
 from langgraph.graph import END, START, StateGraph
 from langgraph.prebuilt import InjectedState, ToolNode
 from langgraph.types import Command, Send
@@ -19,6 +20,10 @@ pytestmark = pytest.mark.slow
 
 class Order(State, total=False):
     item: str
+
+
+class Logged(State, total=False):
+    log: Annotated[list, DeltaChannel(max)]
 
 
 class Typed(BaseModel):
@@ -62,11 +67,12 @@ async def test_none_returns_the_breakpoint_to_which_an_edit_has_led(shop, nested
     assert (await shop.run(graph, YES)).status == "committed"
 
 
-async def test_edit_with_a_goto_to_an_unknown_node_does_not_end_the_graph(shop):
-    builder = StateGraph(State).add_node(asks).add_node("pay", buys("tea")).add_edge(START, "asks")
+@pytest.mark.parametrize(("state", "reason"), [(State, "no node pya"), (Logged, "no node to run")])
+async def test_edit_with_a_goto_to_an_unknown_node_does_not_end_the_graph(shop, state, reason):
+    builder = StateGraph(state).add_node(asks).add_node("pay", buys("tea")).add_edge(START, "asks")
     await shop.start(graph := builder.compile(shop.saver))
     await graph.aupdate_state(shop.config, Command(goto="pya"), as_node="asks")
-    await refuses(shop, graph, None, "no node pya")
+    await refuses(shop, graph, None, reason)
     await graph.aupdate_state(shop.config, Command(goto="pay"), as_node="asks")
     assert (await shop.run(graph, None)).status == "committed"
     assert shop.log == ["tea"]

@@ -77,11 +77,8 @@ class DeclaredBarrier:
     def _reader(self, *, threaded: bool) -> ActionReader:
         if not self.has_database:
             return no_database(self._service)
-        reader: ActionReader
-        if isinstance(self._database, BarrierDatabase):
-            reader = self._adapter().declared_reader(self._database, threaded=threaded)
-        else:
-            reader = self._adapter().declared_reader(self._database)
+        options = {"threaded": threaded} if isinstance(self._database, BarrierDatabase) else {}
+        reader: ActionReader = self._adapter().declared_reader(self._database, **options)
         return reader._replace(declared_by=self._service)
 
     def enforced(self, behaviour: Behaviour, *, is_covered: bool) -> Behaviour:

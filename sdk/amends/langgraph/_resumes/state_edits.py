@@ -10,6 +10,9 @@ last, because an edit without `as_node` looks the same.
 The task of a `Send` has its own input, so an `update` is refused while one waits. A tool call of `create_react_agent`
 accepts an update, unless it changes or answers that call, or the tool gets the state or a `ToolRuntime`, or has a
 `wrap_tool_call`.
+
+In a graph with a `DeltaChannel`, LangGraph stores no writes for an edit. An edit there may not end the graph, and is
+refused wherever only its writes would show that it is safe.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any, cast
 
-from langgraph.channels import LastValue
+from langgraph.channels import DeltaChannel, LastValue
 from langgraph.pregel import Pregel
 
 from amends.langgraph._internals import (
@@ -100,11 +103,8 @@ class Edits:
         path = "|".join(node_of(part) for part in namespace.split("|") if not part.isdigit())
         subgraphs = dict(cast("Any", self._graph).get_subgraphs(recurse=True))
         graph: Any = subgraphs.get(path, self._graph)
-        # The writes of the latest edit are stored with its parent.
-        targets = routed_nodes(channel for _, channel, _ in lineage[1].pending_writes or ())
-        if unknown := targets - set(graph.nodes):
-            raise GraphRunError(f"the graph has no node {_names(unknown)}; call update_state with another goto")
         states = [await self._graph.aget_state(saved.config) for saved in lineage]
+        _check_goto(graph, lineage[1], states[0])
         if lost := await self._lost_tasks(graph, lineage, states):
             if hasattr(graph, "builder"):
                 remedy = (
@@ -201,6 +201,18 @@ def _without_ids(write: object) -> object:
     if isinstance(write, list):
         return [_without_ids(element) for element in cast("list[object]", write)]
     return {**cast("dict[str, object]", write), "id": None} if isinstance(write, dict) else write
+
+
+def _check_goto(graph: Any, parent: CheckpointTuple, state: StateSnapshot) -> None:
+    """Refuse a `goto` to an unknown node. The writes of the latest edit are stored with its parent, if at all."""
+    targets = routed_nodes(channel for _, channel, _ in parent.pending_writes or ())
+    if unknown := targets - set(graph.nodes):
+        raise GraphRunError(f"the graph has no node {_names(unknown)}; call update_state with another goto")
+    if not state.tasks and any(isinstance(channel, DeltaChannel) for channel in graph.channels.values()):
+        raise GraphRunError(
+            "update_state has left no node to run, and in a graph with a DeltaChannel LangGraph does not record why; "
+            "call update_state with a goto to the next node, or abort the saga"
+        )
 
 
 def _names(names: Iterable[str]) -> str:

@@ -53,10 +53,10 @@ def with_one_more(saga: Saga[PlanTrip, None], name: str, kind: StepKind, after: 
 def test_both_checkers_accept_the_same_orders(data: st.DataObject) -> None:
     """Covers S6."""
     saga = Saga("trip", input=PlanTrip)
-    for index in range(data.draw(st.integers(1, 6), "steps")):
-        kind = data.draw(KINDS, "kind")
+    for index in range(data.draw(st.integers(1, 6), label="steps")):
+        kind = data.draw(KINDS, label="kind")
         some = st.lists(st.sampled_from(saga.steps), unique_by=id) if saga.steps else st.just([])
-        after = data.draw(st.one_of(st.none(), some), "after")
+        after = data.draw(st.one_of(st.none(), some), label="after")
         try:
             add(saga, f"s{index}", kind, after)
         except DefinitionError:
