@@ -200,8 +200,8 @@ def _check_integer_keys(value: Json, field: FieldDescriptor, path: str) -> None:
 def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> Json:
     if field.cpp_type == field.CPPTYPE_STRING:
         _expect(isinstance(value, str), "a string", value, path)
-        if field.type == field.TYPE_BYTES and not BASE64.fullmatch(re.sub(r"\r?\n", "", value)):
-            raise InvalidFieldError(path, "the value is not base64, which JSON requires for a bytes field")
+        if field.type == field.TYPE_BYTES:
+            return _check_bytes(value, path)
     elif field.enum_type is not None:
         return _check_enum(value, field.enum_type, path)
     elif field.type == field.TYPE_BOOL:
@@ -209,6 +209,13 @@ def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> Json:
     else:
         _check_number(value, field, path)
     return value
+
+
+def _check_bytes(text: str, path: str) -> str:
+    if not BASE64.fullmatch(re.sub(r"\r?\n", "", text)):
+        raise InvalidFieldError(path, "the value is not base64, which JSON requires for a bytes field")
+    # Protobuf decodes with `urlsafe_b64decode`, which warns of the standard alphabet since Python 3.15.
+    return text.replace("+", "-").replace("/", "_")
 
 
 def _check_enum(value: Json, kind: EnumDescriptor, path: str) -> Json:

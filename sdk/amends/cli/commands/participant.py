@@ -34,25 +34,26 @@ ADD_TIMEOUT_S = 30.0  # the coordinator may query the participant's server refle
 Name = Annotated[
     str, typer.Argument(metavar="NAME", callback=trimmed, description="The participant's name.", show_default=False)
 ]
+Target = Annotated[
+    str,
+    typer.Option(metavar="HOST:PORT", callback=trimmed, description="The address. dns:///HOST:PORT is re-resolved."),
+]
 
 participant_commands = command_group("List participants, and add or remove static ones.")
+
+
+def _secret_file(description: str) -> object:
+    return typer.Option(metavar="NAME", description=description)
 
 
 @participant_commands.command()
 def add(  # noqa: PLR0913, PLR0917 - one argument per option
     name: Name,
-    target: Annotated[
-        str,
-        typer.Option(
-            metavar="HOST:PORT", callback=trimmed, description="The address. dns:///HOST:PORT is re-resolved."
-        ),
-    ],
+    target: Target,
     tls: Annotated[bool, typer.Option("--tls", description="Use TLS. The next four options imply it.")] = False,
-    ca_file: Annotated[str, typer.Option(metavar="NAME", description="CA certificates.  [default: gRPC's roots]")] = "",
-    client_certificate_file: Annotated[
-        str, typer.Option(metavar="NAME", description="Certificate chain for mTLS.")
-    ] = "",
-    client_key_file: Annotated[str, typer.Option(metavar="NAME", description="Private key for mTLS.")] = "",
+    ca_file: Annotated[str, _secret_file("CA certificates.  [default: gRPC's roots]")] = "",
+    client_certificate_file: Annotated[str, _secret_file("Certificate chain for mTLS.")] = "",
+    client_key_file: Annotated[str, _secret_file("Private key for mTLS.")] = "",
     server_name: Annotated[
         str, typer.Option(metavar="HOST", description="Expected name in the server's certificate.")
     ] = "",
@@ -66,9 +67,7 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
         list[str] | None,
         typer.Option(metavar="KEY=VALUE", description="Metadata for every call. Not for secrets. Repeatable."),
     ] = None,
-    token_file: Annotated[
-        str, typer.Option(metavar="NAME", description="Bearer token for every call. Requires TLS.")
-    ] = "",
+    token_file: Annotated[str, _secret_file("Bearer token for every call. Requires TLS.")] = "",
     capacity: Annotated[
         int, typer.Option(ge=0, le=2**31 - 1, description="Maximum concurrent calls. 0 is unlimited.")
     ] = 0,
@@ -116,7 +115,10 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
     )
 
     response = call(coordinator, lambda api: api.registry.RegisterParticipant, request, timeout_s=ADD_TIMEOUT_S)
-    participant = response.participant
+    _print_services(response.participant)
+
+
+def _print_services(participant: Participant) -> None:
     typer.echo(f"participant {cut(participant.name, LONGEST_NAME)} at {cut(participant.connection.target)} serves:")
     for service_name in participant.services:
         typer.echo(f"  {cut(service_name)}")
