@@ -8,6 +8,7 @@ import re
 import shutil
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
@@ -214,6 +215,9 @@ async def test_real_prometheus_fires_and_resolves_alerts(tmp_path: Path) -> None
     def firing() -> set[str]:
         try:
             return {each["labels"]["alertname"] for each in ask("alerts")["alerts"] if each["state"] == "firing"}
+        except HTTPError as error:  # it isn't ready yet
+            error.close()
+            return set()
         except OSError:  # it isn't up yet
             return set()
 

@@ -77,6 +77,19 @@ def test_a_late_payment_is_refunded_once(capsys):
     assert capsys.readouterr().out.count("refunded 500") == 1
 """
 
+CONFTEST = """
+import pytest
+
+from store import sessions
+
+
+@pytest.fixture(autouse=True)
+def close_database():
+    yield
+    if engine := sessions.kw["bind"]:
+        engine.dispose()
+"""
+
 TEST_SAVEPOINTS = """
 import asyncio
 
@@ -252,6 +265,7 @@ def write_checkout(terminal):
 
 def test_each_pattern_of_waits_and_failures_passes_its_test(terminal):
     terminal.copy(WAITS_GUIDE, FAILURES_GUIDE)
+    terminal.write("conftest.py", CONFTEST)
     terminal.write("test_approvals.py", TEST_APPROVALS)
     terminal.write("test_rentals.py", TEST_RENTALS)
     terminal.write("test_invoices.py", TEST_INVOICES)

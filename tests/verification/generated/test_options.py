@@ -223,11 +223,13 @@ def required_options():
 def test_generator_uses_every_public_option(used):
     required = required_options()
     seen = Counter()
+    database = participants.Database("left", now=None)
     for guard in services.FUNCTION_GUARDS:
-        participants.service_of(participants.Database("left", now=None), guard, declares=True, has_limits=True)
+        participants.service_of(database, guard, declares=True, has_limits=True)
     for guard in ("key", "barrier"):
         long_service_of(None, guard)
-    Application(participants.Database("left", now=None))
+    Application(database)
+    database.engine.dispose()
     with_event_ids = Case(
         "f0", Program((Receive("card", count=2, has_ids=True), Receive("ask", count=6, replies=True)))
     )

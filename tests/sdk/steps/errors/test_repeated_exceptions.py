@@ -119,7 +119,8 @@ async def test_traceback_begins_where_the_sdk_calls_the_handler(caplog):
     async with serving(behaviour) as channel:
         await reserve(channel, as_step())
 
-    [stack] = [record.exc_info[2] for record in caplog.records if record.exc_info]
+    records = [record for record in caplog.records if record.name == "amends.participant"]
+    [stack] = [record.exc_info[2] for record in records if record.exc_info]
     frames = traceback.extract_tb(stack)
     assert [frame.filename.startswith(SDK_FOLDER) for frame in frames[:2]] == [True, False]
     assert frames[-1].name == "behaviour"

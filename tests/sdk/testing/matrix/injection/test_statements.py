@@ -60,8 +60,10 @@ async def in_sync_session(url, work):
         with barrier.transaction(sessionmaker(engine)) as session:
             work(of_session(session))
 
-    yield sell
-    engine.dispose()
+    try:
+        yield sell
+    finally:
+        engine.dispose()
 
 
 @asynccontextmanager
@@ -74,8 +76,10 @@ async def in_async_session(url, work):
         async with barrier.transaction(async_sessionmaker(engine)) as session:
             await session.run_sync(lambda plain: work(of_session(plain)))
 
-    yield sell
-    await engine.dispose()
+    try:
+        yield sell
+    finally:
+        await engine.dispose()
 
 
 @asynccontextmanager
@@ -97,8 +101,10 @@ async def without_barrier(url, work):
         with sessionmaker(engine).begin() as session:
             work(of_session(session))
 
-    yield sell
-    engine.dispose()
+    try:
+        yield sell
+    finally:
+        engine.dispose()
 
 
 def service_of(handler):
