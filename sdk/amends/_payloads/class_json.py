@@ -21,6 +21,7 @@ from amends._payloads.json_checks import (
     check_json,
     check_value,
     fields_by_key,
+    url_safe,
 )
 from amends._payloads.public_json import inner_messages, map_keys
 from amends._payloads.time_zones import WrittenTime, attach_zone_names
@@ -201,6 +202,8 @@ def _value(value: Json, field: FieldDescriptor, declared: PayloadField, path: st
 
     if declared.validator == PayloadField.VALIDATOR_CHANGES and not payload_form(field.message_type):
         _check_before_validator(value, field, rule, path)
+    if field.type == field.TYPE_BYTES and isinstance(value, str):
+        return url_safe(value)
     return value if field.message_type is None else proto_json(value, field.message_type, path)
 
 

@@ -214,8 +214,12 @@ def _check_scalar(value: Json, field: FieldDescriptor, path: str) -> Json:
 def _check_bytes(text: str, path: str) -> str:
     if not BASE64.fullmatch(re.sub(r"\r?\n", "", text)):
         raise InvalidFieldError(path, "the value is not base64, which JSON requires for a bytes field")
-    # Protobuf decodes with `urlsafe_b64decode`, which warns of the standard alphabet since Python 3.15.
-    return text.replace("+", "-").replace("/", "_")
+    return url_safe(text)
+
+
+def url_safe(encoded: str) -> str:
+    """Return base64 in the alphabet that protobuf's parser decodes. Since Python 3.15, the other one gets a warning."""
+    return encoded.replace("+", "-").replace("/", "_")
 
 
 def _check_enum(value: Json, kind: EnumDescriptor, path: str) -> Json:

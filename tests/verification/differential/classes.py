@@ -87,6 +87,8 @@ def draw_schema(dice):
         kind = base.kind if base else dice.choice(["dataclass", "model", "dataclass", "model", "pydantic"])
         frozen, opaque = (base.frozen, base.opaque) if base else (dice.chance(20), kind == "model" and dice.chance(5))
         setting = base.setting if base else dice.choice(SETTINGS) if kind != "dataclass" and dice.chance(30) else ""
+        if opaque and setting == "use_enum_values":
+            setting = ""  # Its validator gets dicts, so the setting reaches nested dataclasses, as it does from JSON.
         owner = Class(name, kind, (), base.name if base else "", frozen, opaque, setting)
         fields = []
         for _ in range(1 + dice.below(4)):
