@@ -43,6 +43,9 @@ async def audit(system, load):
     for name, node in system.nodes.items():
         if not node.running or "Traceback" in node.log_text():
             findings.append(("inconsistent", f"{name} has exited or logged a traceback"))
+
+    for database in (*load.databases.values(), load.application.database):
+        database.engine.dispose()  # The load has closed them once, and this audit has connected again.
     return findings
 
 
