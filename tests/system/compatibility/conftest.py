@@ -18,6 +18,7 @@ from tests.support.release import (
     RELEASE_0_9_0,
     RELEASE_0_10_0,
     RELEASE_0_11_0,
+    RELEASE_0_12_0,
     RELEASE_FIXTURES,
     release_fixtures_since,
     release_tree,
@@ -86,6 +87,11 @@ def release_0_10_0():
 @pytest.fixture(scope="session")
 def release_0_11_0():
     return release_tree(RELEASE_0_11_0)
+
+
+@pytest.fixture(scope="session")
+def release_0_12_0():
+    return release_tree(RELEASE_0_12_0)
 
 
 @pytest.fixture(scope="session")
