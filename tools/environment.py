@@ -117,7 +117,7 @@ def explain(errors: str) -> str:
         return f"pip failed; repair this and run the same make again:\n{errors.rstrip()}"
     return (
         f"pip found no wheel of {missing[1]} for Python {platform.python_version()} on this platform; "
-        "select another Python, for example with make PYTHON=python3.15"
+        "select another Python, for example with make PYTHON=python3.13"
     )
 
 
