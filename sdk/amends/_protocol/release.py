@@ -2,5 +2,5 @@
 
 from amends.v1.saga_service_pb2 import Release
 
-RELEASE = Release(major=0, minor=13)
+RELEASE = Release(major=0, minor=14)
 """Code that is not released yet has the number of the next release, because its API may already differ."""

@@ -47,7 +47,7 @@ from tests.verification.plain_asyncio.rehearsed import rehearse
 
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility, pytest.mark.virtual_time, pytest.mark.timeout(1200)]
 
-ACCEPTED_SINCE = {RELEASES["0.12.0"]: []}
+ACCEPTED_SINCE = {RELEASES["0.13.0"]: []}
 """The intended differences from the previous release. `gt` lets a time, a set or a flag only decrease, `lt` increase.
 
 Each entry is a `Fix`, which names a test in which the release's result is wrong in real state.
