@@ -15,7 +15,13 @@ const (
 	standbyWait = "SyncRepWaitForLSN"
 	// Keys of a connection's CustomData.
 	waitCancelled  = "amends.waitCancelled"
-	warningsHidden = "amends.warningsHidden"
+	commitSettings = "amends.commitSettings"
+	// findOverrides returns the statements that undo a session's unsafe settings for one transaction. With those
+	// settings, PostgreSQL would hide the warning, or report a commit before it is durable.
+	findOverrides = `SELECT concat(
+		CASE WHEN current_setting('client_min_messages') = 'error' THEN 'SET LOCAL client_min_messages = warning;' END,
+		CASE WHEN current_setting('synchronous_commit') IN ('off', 'local', 'remote_write')
+			THEN 'SET LOCAL synchronous_commit = on;' END)`
 )
 
 // NewPool opens a pool on which a Barrier detects a commit that no synchronous standby has confirmed. PostgreSQL
@@ -37,9 +43,9 @@ func NewPool(ctx context.Context, config *pgxpool.Config) (*pgxpool.Pool, error)
 				return err
 			}
 		}
-		var level string
-		err := conn.QueryRow(ctx, "SHOW client_min_messages").Scan(&level)
-		conn.PgConn().CustomData()[warningsHidden] = level == "error"
+		var overrides string
+		err := conn.QueryRow(ctx, findOverrides).Scan(&overrides)
+		conn.PgConn().CustomData()[commitSettings] = overrides
 		return err
 	}
 	return pgxpool.NewWithConfig(ctx, config)
@@ -61,8 +67,8 @@ func replicated(ctx context.Context, pool *pgxpool.Pool, work func(pgx.Tx) error
 		delete(data, waitCancelled)
 		err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
 			err := work(tx)
-			if err == nil && data[warningsHidden] == true {
-				_, err = tx.Exec(ctx, "SET LOCAL client_min_messages = warning")
+			if overrides, _ := data[commitSettings].(string); err == nil && overrides != "" {
+				_, err = tx.Exec(ctx, overrides)
 			}
 			return err
 		})

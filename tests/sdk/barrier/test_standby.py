@@ -39,10 +39,11 @@ def servers():
 
 @pytest.fixture
 def database(servers, request):
-    """With `client_min_messages = error`, PostgreSQL would not send the warning."""
+    """With `client_min_messages = error`, PostgreSQL would not send the warning, and with `local` it would not wait."""
     name = servers[0].create_database()
     with closing(servers[0].connect("postgres")) as connection:
         connection.execute(f"ALTER DATABASE {name} SET client_min_messages = {getattr(request, 'param', 'notice')}")
+        connection.execute(f"ALTER DATABASE {name} SET synchronous_commit = local")
     return servers[0].url(name)
 
 

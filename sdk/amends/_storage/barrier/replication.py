@@ -17,6 +17,12 @@ _ENGLISH_LOCALES = ("C", "POSIX", "en_", "English_")
 _ENGLISH_TEXT = "wait for synchronous replication"
 _BELOW_WARNING = ("NOTICE:", "INFO:", "LOG:", "DEBUG:")
 
+_COMMIT_SETTINGS = (
+    ("client_min_messages", "warning", ("error",)),
+    ("synchronous_commit", "on", ("off", "local", "remote_write")),
+)
+"""Each setting that a commit depends on, the value that it needs, and those that could let a lost commit pass."""
+
 
 class CancelledWaits:
     """Counts the warnings of one driver connection.
@@ -28,7 +34,11 @@ class CancelledWaits:
 
     def __init__(self, driver: Any, execute: Callable[[str], object]) -> None:
         self.count = 0
-        self._hides_warnings = execute("SHOW client_min_messages") == "error"
+        self._overrides = [
+            f"SET LOCAL {name} = {needed}"
+            for name, needed, unsafe in _COMMIT_SETTINGS
+            if execute(f"SHOW {name}") in unsafe
+        ]
         if hasattr(driver, "add_notice_handler"):
             driver.add_notice_handler(self._on_psycopg_notice)
         elif hasattr(driver, "add_log_listener"):
@@ -38,9 +48,9 @@ class CancelledWaits:
             driver.notices = _Notices(self._on_listed_notice)
 
     def before_commit(self, execute: Callable[[str], object]) -> None:
-        """Reset the count, and make sure that the transaction's settings let the warning through."""
-        if self._hides_warnings:
-            execute("SET LOCAL client_min_messages = warning")
+        """Reset the count, and make sure that the commit waits until it is durable, and that its warning arrives."""
+        for override in self._overrides:
+            execute(override)
         self.count = 0
 
     def after_commit(self) -> None:

@@ -110,9 +110,14 @@ async def test_statement_overrides_the_defaults_of_its_session(postgres_database
         CREATE CONSTRAINT TRIGGER note AFTER INSERT ON saga INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()
         """,
     )
-    defaults = ("synchronous_commit%3Doff", "default_transaction_isolation%3Dserializable", "TimeZone%3DAsia/Tokyo")
+    defaults = (
+        "synchronous_commit%3Doff",
+        "default_transaction_isolation%3Dserializable",
+        "default_transaction_read_only%3Don",
+        "TimeZone%3DAsia/Tokyo",
+    )
     url = f"{postgres_database}?options=" + "%20".join(f"-c{default}" for default in defaults)
-    ledger, _ = await open_server(url, lease_s=600)
+    ledger, _ = await open_server(url, retry_timeout_s=0, lease_s=600)
 
     await warm_up(ledger)
     await ledger.close()
@@ -120,3 +125,24 @@ async def test_statement_overrides_the_defaults_of_its_session(postgres_database
     [(query, settings)] = ask(postgres_database, "SELECT query, settings FROM seen WHERE id = 'second'")
     assert query != "COMMIT"
     assert settings == ["on", "read committed", "1s", "UTC"]
+
+
+async def test_read_only_server_is_not_overridden(postgres_ledger):
+    """An operator marks the old primary in this way, and may do so just before the session gets its settings."""
+    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=0, lease_s=600)
+    await ledger.start(new(saga("first")))
+
+    try:
+        ask(postgres_ledger, "ALTER SYSTEM SET default_transaction_read_only = on")
+        ask(postgres_ledger, "SELECT pg_reload_conf()")
+        await eventually(lambda: ask(postgres_ledger, "SHOW default_transaction_read_only") == [("on",)], what="reload")
+
+        with pytest.raises(LedgerUnavailableError):
+            await ledger.start(new(saga("second")))
+    finally:
+        ask(postgres_ledger, "ALTER SYSTEM RESET default_transaction_read_only")
+        ask(postgres_ledger, "SELECT pg_reload_conf()")
+        await eventually(lambda: ask(postgres_ledger, "SHOW default_transaction_read_only") == [("off",)], what="reset")
+        await ledger.close()
+
+    assert not is_stored(postgres_ledger, "second")

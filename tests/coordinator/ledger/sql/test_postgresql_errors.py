@@ -315,8 +315,8 @@ def test_transaction_settings(postgres_ledger: str) -> None:
 
 
 def test_synchronous_commit_is_enforced(postgres_ledger: str) -> None:
-    """S11: `off` is overridden and stricter values are kept."""
-    for value, expected in (("off", "on"), ("remote_apply", "remote_apply")):
+    """S11: a commit waits for the disks of the primary and of its standby, and a stricter value is kept."""
+    for value, expected in (("off", "on"), ("local", "on"), ("remote_write", "on"), ("remote_apply", "remote_apply")):
         url = f"{postgres_ledger}?options=-csynchronous_commit%3D{value}"
         dialect = FaultyDialect(url)
         engine = dialect.writer_engine()
@@ -349,9 +349,10 @@ async def test_unresponsive_server(postgres: PostgresServer, postgres_ledger: st
     await again.close()
 
 
-async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledger):
+@pytest.mark.parametrize("default", ["client_min_messages%3Derror", "synchronous_commit%3Dlocal"])
+async def test_cancelled_wait_for_the_standby_is_not_acknowledged(postgres_ledger, default):
     """S11: PostgreSQL reports such a commit as successful, although a failover would lose it."""
-    ledger, _ = await open_server(postgres_ledger, retry_timeout_s=60)
+    ledger, _ = await open_server(f"{postgres_ledger}?options=-c{default}", retry_timeout_s=60)
 
     def waiting():
         return set(ask(postgres_ledger, "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))

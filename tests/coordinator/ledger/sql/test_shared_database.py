@@ -207,7 +207,10 @@ async def test_database_defaults_do_not_affect_the_ledger(postgres_database):
     defaults = (
         "DateStyle = 'SQL, DMY'", "TimeZone = 'Asia/Kathmandu'", "client_encoding = LATIN1", "bytea_output = escape",
         "array_nulls = off", "standard_conforming_strings = off", "default_transaction_read_only = on",
-        "default_transaction_isolation = serializable",
+        "default_transaction_isolation = serializable", "default_transaction_deferrable = on", "row_security = off",
+        "IntervalStyle = sql_standard", "timezone_abbreviations = 'India'", "extra_float_digits = -15",
+        "quote_all_identifiers = on", "transform_null_equals = on", "backslash_quote = off", "exit_on_error = on",
+        "session_replication_role = replica", "client_min_messages = debug1", "enable_indexscan = off",
     )  # fmt: skip
     name = postgres_database.rpartition("/")[2]
     execute(postgres_database, *(f"ALTER DATABASE {name} SET {default}" for default in defaults))

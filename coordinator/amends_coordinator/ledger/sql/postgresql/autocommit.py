@@ -34,6 +34,7 @@ _SESSION_SETTINGS = {"plan_cache_mode": "force_generic_plan", "default_transacti
 _SET_SESSION = f"""
 WITH applied AS MATERIALIZED (
     SELECT set_config(key, value, false) FROM json_each_text($1) WHERE current_setting(key, true) IS NOT NULL
+    UNION ALL {primary.ALLOW_WRITES}
 ) SELECT count(*), {RENEWAL} FROM applied
 """  # noqa: S608 - it has no values
 

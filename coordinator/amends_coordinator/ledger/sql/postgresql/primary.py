@@ -18,16 +18,19 @@ from amends._network.tracing import untraced
 MAY_BE_READ_ONLY = "pg_is_in_recovery() OR current_setting('default_transaction_read_only')::boolean"
 """A cheap test for every transaction. Only if it is true does `is_read_only` need to run."""
 
-DURABLE_COMMIT = (
-    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
-)
-"""Makes the current transaction wait for its commit, and keeps any stronger setting."""
-
-_IS_READ_ONLY = """
-SELECT pg_is_in_recovery()
-    OR setting = 'on' AND source IN ('configuration file', 'command line', 'environment variable')
-FROM pg_settings WHERE name = 'default_transaction_read_only'
+DURABLE_COMMIT = """
+CASE WHEN current_setting('synchronous_commit') IN ('off', 'local', 'remote_write')
+THEN set_config('synchronous_commit', 'on', true) END
 """
+"""Makes the current transaction's commit wait for the disks of the primary and of any synchronous standby."""
+
+_READ_ONLY_DEFAULT = "FROM pg_settings WHERE name = 'default_transaction_read_only'"
+_IS_OF_SERVER = "source IN ('configuration file', 'command line', 'environment variable')"
+_IS_READ_ONLY = f"SELECT pg_is_in_recovery() OR setting = 'on' AND {_IS_OF_SERVER} {_READ_ONLY_DEFAULT}"
+
+ALLOW_WRITES = f"SELECT set_config(name, 'off', false) {_READ_ONLY_DEFAULT} AND setting = 'on' AND NOT {_IS_OF_SERVER}"
+"""Overrides the read-only default of a role or database for the session. That default has hidden the server's too."""
+
 _TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 _PER_HOST = ("host", "hostaddr", "port")
 
