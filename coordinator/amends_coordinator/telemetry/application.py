@@ -1,8 +1,7 @@
 """Hands the spans of an embedded coordinator to the application's global tracer provider.
 
 The application may set its provider at any time, so it is looked up at each start and each call until it is set. Only
-then is the OpenTelemetry SDK imported. The API cannot create a span with a given id, so the finished spans go straight
-to the provider's span processors.
+then is the OpenTelemetry SDK imported.
 """
 
 import math
@@ -17,9 +16,11 @@ lazy from opentelemetry.sdk.trace.sampling import Sampler
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.core.tracing import Sampling
+from amends_coordinator.telemetry import names
 from amends_coordinator.telemetry.adapter import ErrorGuard
 from amends_coordinator.telemetry.config import TelemetryConfig
 from amends_coordinator.telemetry.logs import LogTelemetry
+lazy from amends_coordinator.telemetry.span_writer import is_enabled
 lazy from amends_coordinator.telemetry.tracing import SCOPE, SagaTraces
 
 QUEUED_S = 5.0
@@ -57,8 +58,9 @@ class ApplicationTelemetry(LogTelemetry):
             self._safely(self._traces.saga_written, before, decision)
 
     def _use_provider(self) -> None:
-        tracer = trace.get_tracer(SCOPE.name)
-        if not isinstance(tracer, Tracer):  # The SDK is disabled, or the provider is of another implementation.
+        tracer = trace.get_tracer(SCOPE)
+        # A disabled SDK gives another class of tracer, and so does a provider of another implementation.
+        if not isinstance(tracer, Tracer) or not is_enabled(tracer):
             return
 
         sampling = self._config.sampling
@@ -67,11 +69,12 @@ class ApplicationTelemetry(LogTelemetry):
             sampler = lru_cache(CACHED_DECISIONS)(partial(self._safely, _is_sampled, tracer.sampler))
             sampling = Sampling(sampler=sampler, keep_failed=False, slow_s=slow_s)
 
-        self._traces = SagaTraces(tracer.span_processor, resource=tracer.resource, sampling=sampling, queued_s=QUEUED_S)
+        self._traces = SagaTraces(tracer, sampling=sampling, queued_s=QUEUED_S)
         self.records_attempts = True
 
 
 def _is_sampled(sampler: Sampler, name: str, trace_id: str, traceparent: str, tracestate: str) -> bool:
     parent = TraceContextTextMapPropagator().extract({"traceparent": traceparent, "tracestate": tracestate})
-    result = sampler.should_sample(parent, int(trace_id, 16), f"saga {name}")
+    attributes = {names.TRACE_DEFINITION: name}
+    result = sampler.should_sample(parent, int(trace_id, 16), f"saga {name}", trace.SpanKind.INTERNAL, attributes, ())
     return result.decision is SamplingDecision.RECORD_AND_SAMPLE

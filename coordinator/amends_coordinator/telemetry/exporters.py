@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 from urllib.parse import urlsplit
 
 import grpc
@@ -29,8 +29,9 @@ from opentelemetry.sdk.metrics import (
 )
 from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, MetricReader, PeriodicExportingMetricReader
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
-from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor
+from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor, Tracer, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON
 from opentelemetry.util.re import parse_env_headers
 lazy from opentelemetry.exporter.prometheus import PrometheusMetricReader
 lazy from prometheus_client import start_http_server
@@ -45,7 +46,7 @@ from amends_coordinator.telemetry.adapter import ExportingTelemetry
 from amends_coordinator.telemetry.aggregation import LocalAggregates
 from amends_coordinator.telemetry.config import OtlpTarget, TelemetryConfig
 from amends_coordinator.telemetry.metrics import Gauges, Metrics
-from amends_coordinator.telemetry.tracing import SagaTraces
+from amends_coordinator.telemetry.tracing import SCOPE, SagaTraces
 
 _log = get_logger("amends.telemetry")
 
@@ -114,7 +115,8 @@ class Exports:
         config = self.config
         timeout_s = 0 if config.otlp_traces is None else config.otlp_traces.timeout_s
         queued_s = config.span_delay_ms / 1e3 + timeout_s
-        return SagaTraces(self._processor, resource=resource, sampling=config.sampling, queued_s=queued_s)
+        provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, active_span_processor=self._processor)
+        return SagaTraces(cast("Tracer", provider.get_tracer(SCOPE)), sampling=config.sampling, queued_s=queued_s)
 
     def telemetry(self, inner: Telemetry) -> Telemetry:
         """Wrap a telemetry adapter so that its events are also exported."""

@@ -4,13 +4,14 @@ import os
 import sys
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import SpanLimits, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased, StaticSampler
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased, StaticSampler
 
 import amends
 from tests.support.processes import spawn_async
@@ -138,6 +139,55 @@ async def test_sampler_sees_the_callers_context(url, set_provider):
 
     contexts = {(span.context.trace_id, span.context.trace_flags) for span in exporter.get_finished_spans()}
     assert contexts == {(caller.trace_id, 0x03)}
+
+
+async def test_sampler_gets_the_arguments_that_the_sdk_passes(url, set_provider):
+    class ByDefinition(StaticSampler):
+        def should_sample(self, parent_context, trace_id, name, kind, attributes, links):
+            sampler = ALWAYS_ON if attributes.get("amends.saga.definition") == "buy" else ALWAYS_OFF
+            return sampler.should_sample(parent_context, trace_id, name, kind, attributes, links)
+
+    exporter = set_provider(sampler=ByDefinition(None))
+    async with amends.embedded(url, services=[shop]) as client:
+        await client.run(buy())
+
+    assert names_in(exporter) == SAGA_SPANS
+
+
+@pytest.mark.parametrize("max_events", [0, 1])
+async def test_providers_limits_apply(url, set_provider, max_events):
+    exporter = set_provider(span_limits=SpanLimits(max_events=max_events, max_attribute_length=5))
+    async with amends.embedded(url, services=[shop]) as client:
+        await client.run(buy())
+
+    spans = exporter.get_finished_spans()
+    assert max(len(span.events) for span in spans) == max_events
+    assert max(len(span.attributes["amends.saga.id"]) for span in spans) == 5
+
+
+async def test_tracer_that_the_configurator_disables_records_nothing(url, set_provider):
+    """The SDK has no public name for this argument yet."""
+    exporter = set_provider(_tracer_configurator=lambda _scope: SimpleNamespace(is_enabled=False))
+    async with amends.embedded(url, services=[shop]) as client:
+        await client.run(buy(), saga_id="s")
+        saga = await client.get("s")
+
+    assert names_in(exporter) == set()
+    assert not saga.trace_id
+
+
+async def test_processor_sees_each_span_start(url, set_provider):
+    class Labeller(SpanProcessor):
+        def on_start(self, span, parent_context=None):
+            span.set_attribute("region", "north")
+
+    exporter = set_provider()
+    trace.get_tracer_provider().add_span_processor(Labeller())
+    async with amends.embedded(url, services=[shop]) as client:
+        await client.run(buy())
+
+    assert names_in(exporter) == SAGA_SPANS
+    assert {span.attributes["region"] for span in exporter.get_finished_spans()} == {"north"}
 
 
 async def test_broken_sampler_does_not_disturb_a_saga(url, set_provider, caplog):

@@ -6,6 +6,7 @@ from random import Random
 from types import SimpleNamespace
 
 from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.commands import RetryDeadLetter
@@ -19,7 +20,7 @@ from tests.verification.model.explore.functions.moves import first_state, moves
 from tests.verification.model.histories import History
 
 
-class Backend:
+class Backend(SpanProcessor):
     """Receives the spans of one saga, and records its outcomes as `amends.saga.ended` counts them."""
 
     def __init__(self, saga, *, ratio=1.0):
@@ -28,10 +29,14 @@ class Backend:
         self.outcomes = []
         self._ratio = ratio
         self._clock = itertools.count(0.001, 0.001)
+        provider = TracerProvider(resource=Resource({}), shutdown_on_exit=False, active_span_processor=self)
+        self._tracer = provider.get_tracer("model")
+
+    def on_end(self, span):
+        self.spans.append(span)
 
     def traces(self):
-        processor = SimpleNamespace(on_end=self.spans.append)
-        return SagaTraces(processor, resource=Resource({}), sampling=Sampling(ratio=self._ratio), queued_s=3)
+        return SagaTraces(self._tracer, sampling=Sampling(ratio=self._ratio), queued_s=3)
 
     def now(self, skip_s=0):
         self._clock = itertools.count(next(self._clock) + skip_s, 0.001)
