@@ -18,7 +18,7 @@ from amends import (
     StepRejected,
     SyncRunningSaga,
 )
-from tests.sdk.functions.shop import MINUTE, Item, at, fault_code
+from tests.sdk.functions.shop import MINUTE, SECOND, Item, at, fault_code
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = pytest.mark.virtual_time
@@ -288,3 +288,80 @@ async def test_compensation_must_see_a_result_that_may_be_a_refusal(shop, refusa
     else:
         assert await shop.fault(buy) == "false-result-compensated"
         assert shop.log == []
+
+
+# Events that a later wait replaces
+
+edited = Signal("edited", Decision)
+
+
+async def outcome_of_two_edits(shop, function):
+    """Send a no and then a yes. Return the code of the fault that parks the function, or None."""
+    async with shop.started(shop.saga(signals=[edited, approved])(function)) as handle:
+        await handle.signal(edited, Decision(is_approved=False), event_id="first")
+        await at(30)
+        await handle.signal(edited, Decision(is_approved=True), event_id="second")
+        await at(300)
+        saga = await handle.get()
+    return None if saga.HasField("end_time") else fault_code(saga.dead_letters[0])
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+@on_virtual_time
+async def test_debounce_reads_only_the_last_event(shop, is_blocking):
+    async def in_task(saga: RunningSaga, item: Item) -> None:
+        latest = await saga.receive(edited)
+        while newer := await saga.receive(edited, timeout=MINUTE):
+            latest = newer
+        await saga.retriable(shop.do(f"store {latest.value.is_approved}"))
+
+    def in_thread(saga: SyncRunningSaga, item: Item) -> None:
+        latest = saga.receive(edited)
+        while newer := saga.receive(edited, timeout=MINUTE):
+            latest = newer
+        saga.retriable(shop.do(f"store {latest.value.is_approved}"))
+
+    assert await outcome_of_two_edits(shop, in_thread if is_blocking else in_task) is None
+    assert shop.log == ["store True"]
+
+
+@pytest.mark.parametrize("between", ["nothing", "sleep", "read", "write"])
+@on_virtual_time
+async def test_watchdog_reads_no_event_unless_a_step_acts_on_it(shop, between):
+    def watchdog(saga: SyncRunningSaga, item: Item) -> None:
+        while saga.receive(edited, timeout=MINUTE):
+            if between == "sleep":
+                saga.sleep("pause", SECOND)
+            elif between != "nothing":
+                saga.call(shop.do(between), read_only=between == "read")
+        saga.pivot(shop.do("alarm"))
+
+    assert await outcome_of_two_edits(shop, watchdog) == ("unread-event-value" if between == "write" else None)
+    assert shop.log[-1:] == ([] if between == "write" else ["alarm"])
+
+
+@pytest.mark.parametrize("later", ["after a write", "after a failed write", "for another signal", "with another key"])
+@on_virtual_time
+async def test_only_a_wait_that_repeats_the_first_excuses_its_event(shop, later):
+    async def order(saga: RunningSaga, item: Item) -> None:
+        await saga.receive(edited, key="ada")
+        if "write" in later:
+            with suppress(StepRejected):
+                await saga.call(shop.do("seat", is_refused="failed" in later))
+        signal = approved if later == "for another signal" else edited
+        await saga.receive(signal, key="bob" if later == "with another key" else "ada", timeout=MINUTE)
+        await saga.pivot(shop.do("pay"))
+
+    is_excused = later == "after a failed write"
+    assert await outcome_of_two_edits(shop, order) == (None if is_excused else "unread-event-value")
+    assert ("pay" in shop.log) == is_excused
+
+
+@on_virtual_time
+async def test_event_that_is_taken_for_its_value_stops_a_later_rollback(shop):
+    async def sale(saga: RunningSaga, item: Item) -> None:
+        if await saga.receive(approved):
+            await saga.sleep("rest", SECOND)
+            raise Rejected("the customer has cancelled")
+
+    assert await fault_after(shop, sale, approved, False) == "unread-event-value"

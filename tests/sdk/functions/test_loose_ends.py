@@ -297,6 +297,25 @@ async def test_failed_step_excuses_only_the_awaits_that_it_skips(shop, forgets_a
         assert isinstance(await shop.run(flow), Compensated)
 
 
+# Steps that share a name
+
+
+@pytest.mark.parametrize(("taken", "in_tasks"), [("window", False), ("aisle", False), ("window", True)])
+@on_virtual_time
+async def test_only_an_earlier_attempt_of_the_same_task_does_not_share_its_name(shop, taken, in_tasks):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        for seat in ("window", "aisle"):
+            attempt = saga.call("seat", shop.do(seat, is_refused=seat == taken))
+            with suppress(StepRejected):
+                await (asyncio.create_task(attempt) if in_tasks else attempt)
+        await saga.compensate("seat")
+
+    is_attempt = taken == "window" and not in_tasks
+    assert await shop.fault(flow) == (None if is_attempt else "shared-step-name")
+    assert ("undo aisle" in shop.log) == is_attempt
+
+
 # The order in which tasks start
 
 

@@ -243,7 +243,7 @@ async def add_extras_after_the_payment(saga, shop):
 
 @program()
 async def pick_from_a_table(saga, shop):
-    payments = {"now": shop.do("pay"), "later": shop.do("invoice")}
+    payments = {"now": shop.do("pay"), "later": shop.hold("invoice")}
     await saga.pivot(payments["now"])
     return await saga.retriable(shop.do("ship"))
 

@@ -15,6 +15,7 @@ class UnreadEvent(NamedTuple):
     Attributes:
         reference: A weak reference to the event.
         seen_count: How many outcomes the function had seen when it got the event.
+        asked_count: How many steps it had asked for by then.
     """
 
     outcome: HistoryStep
@@ -22,10 +23,16 @@ class UnreadEvent(NamedTuple):
     uses: EventUses
     line: str
     seen_count: int
+    asked_count: int
 
     @property
     def is_tested(self) -> bool:
         return self.uses.test_line is not None
+
+    @property
+    def is_taken_for_value(self) -> bool:
+        """Whether the function has tested the event for truth, and then dropped it."""
+        return self.is_tested and self.reference() is None
 
 
 def can_say_no(value: Any, value_type: Any) -> bool:

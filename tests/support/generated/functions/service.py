@@ -650,7 +650,8 @@ class Interpreter:
         task.cancel()
 
     async def _make_unread_event_value(self, name):
-        assert await self._receive_event(name)
+        if await self._receive_event(name):
+            await self._reserve(name)
 
     async def _make_compared_event(self, name):
         assert await self._receive_event(name) != "reject"
