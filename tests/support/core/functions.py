@@ -10,7 +10,7 @@ from amends_coordinator.core.model.plan import NO_CALL, SignalPlan, StepPlan
 from amends_coordinator.core.model.states import StepKind
 from tests.support.core.sagas import SECOND, at, saga_of, saga_with, step
 
-SIGNALS = ("card", "offer", "stop")
+SIGNALS = ("card", "offer", "stop", "far")
 
 
 def function_of(*, budget=None, timeout_s=1_000, **options):

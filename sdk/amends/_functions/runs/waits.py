@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from amends._functions.runs.coordinator import POLL_PAUSE_S, STEP_WAIT_S, Coordinator, HandOverError
 from amends._functions.runs.history import History
 from amends._functions.runs.steps import AskedWait
+from amends._protocol.saga_functions import signal_of
 from amends.v1.saga_service_pb2 import Suspension
 
 
@@ -17,7 +18,9 @@ class Waits:
         asked: The waits that may still be open, oldest first.
         listed: What the coordinator has been sent since the function's last outcome, if anything.
         saga_timeout: The timeout that the saga started with, which may differ from the code's. Zero if it is unknown.
-        too_long: The latest wait that is at least as long as that timeout, with its length, until it is sent.
+        too_long: The latest wait that is at least as long as that timeout, with its length, until it is sent. A
+            signal could end its wait in time, so that counts only in a rehearsal, and only if it has a `timeout`.
+        is_rehearsed: Whether the run belongs to a rehearsal.
     """
 
     def __init__(
@@ -27,6 +30,7 @@ class Waits:
         self.listed: Suspension | None = None
         self.saga_timeout = timedelta()
         self.too_long: tuple[AskedWait, timedelta] | None = None
+        self.is_rehearsed = False
         self._coordinator = coordinator
         self._history = history
         self._changed = changed
@@ -37,7 +41,8 @@ class Waits:
         self.asked.append(step)
         wait = step.wait
         length = wait.end_time.ToDatetime(UTC) - now if wait.HasField("end_time") else wait.timeout.ToTimedelta()
-        if self.saga_timeout and length >= self.saga_timeout:
+        is_long = self.saga_timeout and length >= self.saga_timeout
+        if is_long and (not signal_of(step.name) or (self.is_rehearsed and wait.HasField("timeout"))):
             self.too_long = step, length
 
     def suspension(self, outcome_count: int) -> Suspension:

@@ -205,6 +205,53 @@ async def test_cached_run_sends_nothing_after_an_abort_and_ends_with_its_worker(
     assert set(shop.log) == {"hold", "undo hold"}
 
 
+@both_forms
+@pytest.mark.parametrize("ending", ["abort", "timeout"])
+@on_virtual_time
+async def test_cached_run_leaves_within_a_minute_of_its_rollback(shop, workers, ending, is_blocking):
+    async with shop.started(waiting_function(shop, is_blocking=is_blocking, timeout=5 * MINUTE)) as handle:
+        await at(290)
+        assert shop.runs == ["start"]
+        if ending == "abort":
+            await handle.abort()
+
+        await at(350)
+        assert shop.runs == ["start", "end"]
+
+
+@on_virtual_time
+async def test_cached_run_leaves_after_a_commit_on_another_worker(shop, workers):
+    async with shop.started(waiting_function(shop)) as handle:
+        await at(10)
+        cache = workers[0]._cache
+        workers[0]._cache = RunCache()
+        for event_id in "12":
+            await handle.signal("go", Event(event_id), event_id=event_id)
+        assert isinstance(await shop.end(handle), Committed)
+
+        workers[0]._cache = cache
+        await at(70)
+        assert shop.runs.count("start") == shop.runs.count("end")
+
+
+@on_virtual_time
+async def test_only_ended_sagas_leave_the_cache_even_after_an_outage(shop, workers, monkeypatch):
+    monkeypatch.setattr("amends._functions.worker.MAX_LISTED_IDS", 2)
+    function = waiting_function(shop)
+
+    async with shop.started(function) as running:
+        aborted = [await shop.rehearsal.client.start(function, Item()) for _ in range(4)]
+        await at(10)
+        for handle in aborted:
+            await handle.abort()
+        await at(29.9)
+        shop.rehearsal.kill()
+
+        await at(100)
+        assert shop.runs.count("end") == len(aborted)
+        assert list(workers[0]._cache.saga_ids().values()) == [[running.saga_id]]
+
+
 @on_virtual_time
 async def test_cached_run_expires(shop, workers, monkeypatch):
     monkeypatch.setattr(run_cache, "MAX_AGE_S", 30)

@@ -1,12 +1,15 @@
 """Workers resume their cached runs over real gRPC, and the node does not read a waiting function's rows again."""
 
+import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from amends import ParticipantServer, RunningSaga, Service, Signal
+from amends._functions import worker
+from amends._functions.runs.replaying_run import MIN_CACHED_OUTCOMES
 from amends_coordinator.ledger.sql import recent_sagas
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from tests.support.scenarios.coordinator import in_process_coordinator
@@ -75,3 +78,32 @@ async def test_old_function_costs_no_replay_and_no_full_load(tmp_path, monkeypat
     late_turns = range(WARM_TURN, TURN_COUNT - 1)
     assert turn_counts[WARM_TURN] < len(late_turns)
     assert not loading_turns.issuperset(late_turns)
+
+
+async def test_abort_frees_the_lock_of_a_cached_run_and_closes_its_dead_letter(tmp_path, monkeypatch):
+    monkeypatch.setattr(worker, "END_CHECK_INTERVAL_S", 0.05)
+    service = Service("cache.Imports", barrier=False)
+    lock = asyncio.Lock()
+
+    @service.saga(timeout=HOUR, signals=[renewal])
+    async def import_file(saga: RunningSaga) -> None:
+        for _ in range(MIN_CACHED_OUTCOMES):
+            await saga.sleep("warm_up", timedelta())
+        async with lock:
+            await saga.receive(renewal, deadline=datetime.max.replace(tzinfo=UTC))
+
+    async with in_process_coordinator(tmp_path) as node:
+        server = ParticipantServer("imports", coordinator=node.address)
+        server.add(service)
+        async with server:
+            await server.announced()
+            handle = await node.client.start(import_file())
+            while not (letters := (await handle.get()).dead_letters):
+                await pause()
+            assert [letter.error_reason for letter in letters] == ["WAIT_TOO_LONG"]
+            assert lock.locked()
+
+            await handle.abort()
+            await handle.wait()
+            async with asyncio.timeout(60), lock:
+                assert not (await handle.get()).attention_required
