@@ -26,7 +26,8 @@ from amends._client.handle import SagaHandle
 from amends._definition.declared.steps import Step
 from amends._definition.saga import timeout_of
 from amends._protocol.saga_functions import signal_of, wait_step
-from amends._steps.wire import error_reason
+from amends._steps.python_steps.lost_responses import REPEAT_REJECTED
+from amends._steps.wire import KEY_EXPIRED, error_reason
 from amends._warnings.emitting import Collector, emit
 from amends._warnings.entries.rehearsals import OPERATOR_WITHOUT_FAULT, UNUSED_KEY_CONFLICTS
 from amends._warnings.kinds import WarningText
@@ -290,12 +291,14 @@ class CaseRunner:
             return parked.saga
 
     def _retry_may_double(self, letter: saga_pb2.DeadLetter) -> bool:
-        """Whether a fault has hidden the outcome of a call with `Guarantee.NONE`, which may have taken effect."""
+        """Whether a fault has hidden the outcome of a call that has `Guarantee.NONE`, or whose key is too old."""
         calls = self._attempts(letter)
-        if letter.reason not in UNANSWERED_REASONS or not calls or calls[-1].is_repeatable:
+        if letter.reason not in UNANSWERED_REASONS or not calls:
             return False
 
         last = calls[-1]
+        if last.is_repeatable and letter.error_reason != KEY_EXPIRED:
+            return False
         if not last.replies:
             return bool(self._delayed)
         if last.replies[-1] != UNKNOWN:
@@ -351,6 +354,9 @@ class CaseRunner:
                 await self._resolve(
                     letter, saga_pb2.RESOLUTION_DID_NOT_HAPPEN, "the participant rejected every request"
                 )
+            elif letter.error_reason == REPEAT_REJECTED and self._operator_rounds > 1:
+                # The API refuses the action without a fault too. If it has done the work, the world's check finds it.
+                await self._resolve(letter, saga_pb2.RESOLUTION_UNDONE_BY_HAND, "the API rejects the action")
             else:
                 # `_retry_may_double` has ruled out that a call with `Guarantee.NONE` took effect.
                 is_forced = not any(call.is_repeatable for call in self._attempts(letter))
