@@ -9,7 +9,7 @@ from opentelemetry import context
 from opentelemetry.context import Context
 from opentelemetry.trace import Span
 
-from amends._process.current_step import in_awaited_task
+from amends._process.current_step import task_owner
 from amends._text.inputs import parse_bool, variable
 
 type ExceptionDetails = bool | Literal["ledger"]
@@ -31,9 +31,9 @@ def outside_trace() -> AbstractContextManager[None]:
 def untraced() -> Generator[None]:
     """Leave the current trace, and turn auto-instrumentation off. For shared streams, heartbeats and polls.
 
-    A task created in the block is no work of the caller, so a long step that stops does not wait for it either.
+    A task created in the block is no work of the caller, so a step that stops or refuses does not wait for it.
     """
-    with in_awaited_task.set(None), _attached(_UNTRACED):
+    with task_owner.set(None), _attached(_UNTRACED):
         yield
 
 

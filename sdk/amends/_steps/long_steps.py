@@ -9,7 +9,6 @@ from typing import Any
 
 import grpc
 
-from amends._process.current_step import in_awaited_task
 from amends._protocol import headers
 from amends._protocol.long_steps import NO_SUCH_ATTEMPT, checkpoint_in
 from amends._steps import wire
@@ -48,18 +47,15 @@ class LongSteps:
         """Run an attempt that holds its key. Its reply says how far it has come."""
         checkpoint = checkpoint_in(step.header(headers.CHECKPOINT))
         reports = Reports(step.step, self._now, call.method.heartbeat_s, checkpoint)
-        reports.task = None if call.method.sync else asyncio.current_task()
         reports.shutdown = self.shutdown
         step.state.reports = reports
 
         self._running[step.ledger_key] = step, reports
-        token = in_awaited_task.set(None if call.method.sync else reports.is_awaited)
         try:
             verdict = await run(call, step)
             if reports.has_given_up and not reports.has_loose_tasks:
                 verdict = await self._confirm(verdict, call, reports)
         finally:
-            in_awaited_task.reset(token)
             self._running.pop(step.ledger_key, None)
 
         if reports.has_loose_tasks:

@@ -28,8 +28,6 @@ from amends._payloads import Reading, from_message, is_large, message_class, to_
 from amends._payloads.annotations import type_of
 from amends._payloads.derive import declares_removed_fields
 from amends._payloads.public_json import public_json
-from amends._process.current_step import in_awaited_task
-from amends._process.threads import running_loop
 from amends._protocol.long_steps import CHECKPOINT_LIMIT_BYTES
 from amends._protocol.payloads.marks import has_undeclared_field
 from amends._protocol.payloads.wrappers import BOX_PREFIX, unwrap_named
@@ -42,6 +40,7 @@ from amends._steps.refusals import (
     UnreadableCheckpointError,
     leaves_of,
 )
+from amends._steps.step_tasks import StepTasks
 from amends._warnings.emitting import emit
 from amends._warnings.entries.steps import UNWATCHED_REPORTS
 from amends.errors import DefinitionError, UnreadablePayloadError, WrongMessageError
@@ -72,17 +71,17 @@ class Reports:
     Attributes:
         must_stop: The next report raises `StepStopped`.
         has_raised: A report has done so.
-        task: The task of an async handler with a heartbeat.
+        tasks: The tasks of an async handler with a heartbeat.
         shutdown: Set once the server has been asked to stop.
         has_loose_tasks: The handler has stopped, but some of its tasks or threads may go on.
         is_waiting: It has ended, and its reply waits for its tasks or threads. That does not count as silence.
-        has_refused: It has raised `Rejected`.
+        has_refused: It has raised `Rejected`, or any refusal beside its other tasks.
         ending: How it has ended, for the last report.
     """
 
     must_stop = False
     has_raised = False
-    task: object = None
+    tasks: StepTasks | None = None
     shutdown: asyncio.Event | None = None
     has_loose_tasks = False
     is_waiting = False
@@ -108,7 +107,6 @@ class Reports:
         self._reporting_tasks = WeakSet[asyncio.Task[object]]()
         self._other_threads = set[threading.Thread]()
         self._has_subtask_reported = False
-        self.awaited_tasks = WeakSet[object]()  # those of `report_while`
         self._hooks = report_hooks.get() if heartbeat_s else ()
         self._call_hooks()
 
@@ -144,14 +142,7 @@ class Reports:
 
     def running_tasks(self) -> list[asyncio.Task[object]]:
         """Return the unfinished tasks that an async handler or its tasks have started. This scans the whole loop."""
-        if self.task is None or running_loop() is None:
-            return []
-        started = (task for task in asyncio.all_tasks() if task.get_context().get(in_awaited_task) == self.is_awaited)
-        return [task for task in started if not self.is_awaited(task)]
-
-    def is_awaited(self, task: object) -> bool:
-        """Whether a task cannot have been left running beside the handler."""
-        return task is self.task or task in self.awaited_tasks
+        return [] if self.tasks is None else self.tasks.running()
 
     def report(self, progress: object, checkpoint: object, *, has_call_ended: bool, thread_id: int | None) -> None:
         """See `StepContext.report`. `thread_id` is that of a sync handler."""
@@ -177,7 +168,7 @@ class Reports:
 
     def _record_reporter(self, stop: StepStopped | None) -> None:
         """Remember a report from a task or a thread that an async handler has started, and may not wait for."""
-        if self.task is None:
+        if self.tasks is None:
             return
         try:
             task = asyncio.current_task()
@@ -185,10 +176,10 @@ class Reports:
             self._is_stopped_by_thread[threading.get_ident()] = stop is not None
             self._other_threads.add(threading.current_thread())
             return
-        if task is not None and not self.is_awaited(task):
+        if task is not None and not self.tasks.is_awaited(task):
             self._reporting_tasks.add(task)
             self._has_subtask_reported = True
-        if stop is not None and task is not self.task:
+        if stop is not None and task is not self.tasks.own_task:
             self._subtask_stops += (stop,)
 
     def _store(self, progress: object, checkpoint: object) -> None:
@@ -269,14 +260,11 @@ class Reports:
 
         # `amends.http` has replaced a refusal that came after one of its requests.
         refusal = (error.rejection or error.try_later) if isinstance(error, OutcomeUnknownError) else error
-        self.has_refused = isinstance(refusal, Rejected)
+        self.has_refused |= isinstance(refusal, Rejected)
         self.ending = self._ending_of(error, refusal, open_write)
-        if not isinstance(refusal, NotDone):
-            return error
-
-        # One piece of a `gather` is rejected. If that stood for the whole step, nothing would undo the other pieces.
-        is_one_of_many = self.has_refused and refusal.may_have_siblings and self.running_tasks()
-        return _after_part_of_work(refusal) if self.checkpoint is not None or is_one_of_many else error
+        if isinstance(refusal, NotDone) and self.checkpoint is not None:
+            return after_part_of_work(refusal)
+        return error
 
     def _has_stopped(self, error: BaseException | None) -> bool:
         if self.has_raised:
@@ -308,10 +296,9 @@ class Reports:
 
         `asyncio.gather` raises the first exception of its tasks, while the others go on.
         """
-        if isinstance(error, NotDone) and error.may_have_siblings:
-            return False
+        siblings = self.tasks.running_siblings(error) if self.tasks and isinstance(error, NotDone) else []
         may_have_left_threads = error is not None and len(self._is_stopped_by_thread) > 1
-        return not may_have_left_threads and all(task.done() for task in self._reporting_tasks)
+        return not may_have_left_threads and all(task.done() for task in (*siblings, *self._reporting_tasks))
 
     def _advice_on_loose_tasks(self, error: BaseException | None) -> str | None:
         """Return the cure, if the handler's end does not prove that all of its work has stopped."""
@@ -328,7 +315,7 @@ class RefusedMidwayError(OutcomeUnknownError):
     """Replaces a refusal after a part of the work. It is no failure of the handler, so it is not logged."""
 
 
-def _after_part_of_work(refusal: NotDone) -> OutcomeUnknownError:
+def after_part_of_work(refusal: NotDone) -> OutcomeUnknownError:
     """Return the error that replaces a refusal, whose own status would say that nothing has happened."""
     if isinstance(refusal, Rejected):
         doubt = RefusedMidwayError(refusal.message)
@@ -338,7 +325,7 @@ def _after_part_of_work(refusal: NotDone) -> OutcomeUnknownError:
         doubt = RefusedMidwayError(refusal.message)
         doubt.retry_after = refusal.retry_after
         return doubt
-    return OutcomeUnknownError(f"{refusal} (after part of the work, which the step's checkpoint records)")
+    return OutcomeUnknownError(f"{refusal} (after part of the work)")
 
 
 def _is_clean_stop(error: BaseException) -> bool:

@@ -35,24 +35,23 @@ async def pay_and_ship(saga, shop):
 # Gathered failures
 
 
-@pytest.mark.parametrize("reader", ["function", "task", "nobody"])
+@pytest.mark.parametrize("handling", ["dismisses", "reads its reason", "ignores it"])
 @on_virtual_time
-async def test_gathered_rejection_is_handled_by_reading_its_reason(shop, reader):
+async def test_gathered_rejection_is_handled_only_by_dismissing_it(shop, handling):
     @shop.saga()
     async def flow(saga: RunningSaga, item: Item) -> None:
         async def check():
-            rejection = Rejected("over the limit", reason="TOO_DEAR")
-            if reader == "task":
-                saga.set_status(rejection.reason)
-            raise rejection
+            raise Rejected("over the limit", reason="TOO_DEAR")
 
         (result,) = await asyncio.gather(check(), return_exceptions=True)
-        if reader == "function":
+        if handling == "dismisses":
+            result.dismiss()
+        elif handling == "reads its reason":
             saga.set_status(result.reason)
         await pay_and_ship(saga, shop)
 
-    assert await shop.fault(flow) == (None if reader == "function" else "unread-failure")
-    assert shop.log == (["pay", "ship"] if reader == "function" else [])
+    assert await shop.fault(flow) == (None if handling == "dismisses" else "unread-failure")
+    assert shop.log == (["pay", "ship"] if handling == "dismisses" else [])
 
 
 @pytest.mark.parametrize("is_paid", [False, True])

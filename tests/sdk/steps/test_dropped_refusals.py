@@ -1,4 +1,4 @@
-"""A refusal that has ended a task or a thread of a step counts until it is raised or its reason is read (S4)."""
+"""A refusal that has ended a task or a thread of a step fails a handler that returns, unless it is dismissed (S4)."""
 
 import asyncio
 import logging
@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import sessionmaker
 
-from amends import Committed, Compensated, Guarantee, Rejected, Saga, Service, TryLater, barrier
+from amends import Committed, Compensated, Guarantee, Rejected, Saga, Service, TryLater, barrier, current_step
 from amends.testing import FunctionFailedError, Rehearsal, run
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.invariant("S4")]
@@ -77,20 +77,27 @@ async def caught_from_task_group():
     try:
         await in_task_group()
     except* Rejected as group:
-        assert len(group.exceptions) == 2  # noqa: PT017 - the step under test catches it
+        for rejection in group.exceptions:
+            rejection.dismiss()
+
+
+async def caught_and_dismissed(start):
+    try:
+        await start()
+    except Rejected as rejection:
+        rejection.dismiss()
 
 
 async def read(work):
-    assert (await gathered(work)).reason in {"DECLINED", "TRY_LATER"}
+    logging.getLogger(__name__).info("refused: %s", (await gathered(work)).reason)
 
 
-async def raised_and_caught():
-    with suppress(Rejected):
-        raise await gathered(decline())
+async def dismissed(work):
+    (await gathered(work)).dismiss()
 
 
-def read_from_future():
-    assert submitted().exception().reason == "DECLINED"
+def dismissed_from_future():
+    submitted().exception().dismiss()
 
 
 def caught_in_thread():
@@ -102,6 +109,8 @@ WRONG = {
     "gather": lambda: gathered(decline()),
     "try later": lambda: gathered(be_busy()),
     "reason read inside its task": lambda: gathered(logged(decline())),
+    "reason logged": lambda: read(decline()),
+    "caught outside its task": lambda: caught(lambda: asyncio.create_task(decline())),
     "wait": waited,
     "nested gather": lambda: gathered(through_helper(asyncio.gather(decline()))),
     "gathered task group": lambda: gathered(in_task_group()),
@@ -111,14 +120,14 @@ WRONG = {
 RIGHT = {
     "caught": lambda: caught(decline),
     "caught inside its task": lambda: gathered(caught(decline)),
-    "caught from a task": lambda: caught(lambda: asyncio.create_task(decline())),
-    "caught from gather": lambda: caught(lambda: asyncio.gather(decline())),
-    "caught from a task group": caught_from_task_group,
-    "caught from a gathered task group": lambda: gathered(caught_from_task_group()),
-    "rejection read": lambda: read(decline()),
-    "read inside its task and outside": lambda: read(logged(decline())),
-    "try later read": lambda: read(be_busy()),
-    "raised and caught": raised_and_caught,
+    "caught from wait_for": lambda: caught(lambda: asyncio.wait_for(decline(), 1)),
+    "caught from report_while": lambda: caught(lambda: current_step().report_while(decline())),
+    "dismissed from a task": lambda: caught_and_dismissed(lambda: asyncio.create_task(decline())),
+    "dismissed from gather": lambda: caught_and_dismissed(lambda: asyncio.gather(decline())),
+    "dismissed from a task group": caught_from_task_group,
+    "dismissed from a gathered task group": lambda: gathered(caught_from_task_group()),
+    "rejection dismissed": lambda: dismissed(decline()),
+    "try later dismissed": lambda: dismissed(be_busy()),
 }
 
 
@@ -169,11 +178,11 @@ def test_async_step_may_catch_the_refusal_of_a_thread(work):
     assert isinstance(pay(work, is_blocking=False), Committed)
 
 
-def test_blocking_step_must_read_its_futures():
+def test_blocking_step_must_dismiss_the_refusal_of_a_future():
     with pytest.raises(FunctionFailedError, match=r"Rejected in .*decline_now"):
         pay(submitted, is_blocking=True)
 
-    assert isinstance(pay(read_from_future, is_blocking=True), Committed)
+    assert isinstance(pay(dismissed_from_future, is_blocking=True), Committed)
 
 
 def test_refusal_that_is_raised_again_rejects_the_step():

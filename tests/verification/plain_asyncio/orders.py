@@ -62,9 +62,11 @@ async def report_the_skipped_lines(saga, shop):
             raise Rejected("sold out", reason=f"NO_{sku.upper()}") from error
 
     results = await asyncio.gather(*map(reserve, SKUS), return_exceptions=True)
-    skipped = [result.reason for result in results if isinstance(result, Rejected)]
+    skipped = [result for result in results if isinstance(result, Rejected)]
+    for rejection in skipped:
+        rejection.dismiss()
     await pay_and_ship(saga, shop)
-    return skipped
+    return [rejection.reason for rejection in skipped]
 
 
 @program("cup")
