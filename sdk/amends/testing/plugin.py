@@ -15,6 +15,7 @@ import pluggy
 import pytest
 
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
+from amends.testing._matrix.pytest_filters import arguments_for, is_deselected
 
 if TYPE_CHECKING:
     from amends.testing._matrix.matrix import AnyMatrix, MatrixCase
@@ -87,13 +88,15 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     options = metafunc.config.option
     # No fixture is active yet. A world that relies on one, say to select a test database, must not be created now.
     has_fixtures = not HARMLESS_FIXTURES.issuperset(metafunc.fixturenames)
+    is_filtered_out = is_deselected(metafunc.definition, has_fixtures=has_fixtures)
+    arguments = [] if is_filtered_out else arguments_for(metafunc.definition)
+
     # A node id may name a case that the selection lacks, such as one that `--fault-all` has printed.
-    arguments = metafunc.config.args
     ids = {argument.partition(f"::{test}[")[2].removesuffix("]") for argument in arguments} - {""}
     named = [] if has_fixtures else list(_named_cases(selections, ids, options.fault_seed, postpone=False))
     has_only_ids = all(argument.endswith("]") and "::" in argument for argument in arguments)
     if has_only_ids and len(named) == len(ids):
-        if named:  # Otherwise the command line names only other tests.
+        if named:  # Otherwise the command line selects only other tests.
             metafunc.parametrize(FIXTURE, named, ids=[case.case.name for case in named])
         return
 
@@ -172,7 +175,11 @@ def _selection_of(mark: pytest.Mark, test: str) -> Selection:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a marked test for which pytest generated no cases."""
     if isinstance(item, pytest.Function) and item.get_closest_marker(MARK) and _case_of(item) is None:
-        pytest.fail(f"{MARK} cannot mark a pytest.param or a unittest.TestCase: mark a test function", pytrace=False)
+        pytest.fail(
+            f"{MARK} cannot mark a pytest.param or a unittest.TestCase: mark a test function. "
+            "If -m has selected this test by a marker that an installed plugin adds, put that marker on the test",
+            pytrace=False,
+        )
 
 
 @pytest.hookimpl(hookwrapper=True)
