@@ -5,6 +5,7 @@ import inspect
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import MISSING
+from enum import Enum
 from functools import cached_property
 from types import FunctionType, MemberDescriptorType
 from typing import (
@@ -42,6 +43,7 @@ DERIVED_NAME = "__amends_message__"
 FIELD_AND_ARGUMENT = (
     "must be both a field and an __init__ argument: use a plain field for an InitVar, and a property for init=False"
 )
+LOST_ATTRIBUTE = "the attribute {} is no field, and the reader would not get its value: make it a field"
 _DECLARATIONS = ("__amends_name__", "__amends_removed__", "__amends_stable__", "__amends_version__")
 
 
@@ -117,9 +119,9 @@ class PayloadClass:
         has_hooks: Building an object runs one of the class's own methods.
         has_object_validator: One of those methods sees the whole object, as `__post_init__` does.
         validates_again: A Pydantic class that is given an object of this class runs the object's validators again.
-        may_set_attributes: A hook may give an object attributes that are not fields.
         generic_model: `Page` for the model `Page[str]`, if an object of `Page` or `Page[Alias]` counts as one of it.
         declared_version: The class's `__amends_version__`, or 0.
+        plain_size: The size of the `__dict__` of an object that has only its fields, or -1 if a slot may hold more.
     """
 
     form: PayloadForm.ValueType
@@ -127,7 +129,6 @@ class PayloadClass:
     has_hooks = False
     has_object_validator = False
     validates_again = False
-    may_set_attributes = False
     generic_model: type | None = None
 
     def __init__(self, hint: Any, fields: Sequence[Declared]) -> None:
@@ -136,6 +137,9 @@ class PayloadClass:
         self.cls = cls
         self.fields = fields
         self.declared_version = _declared_version(cls)
+        slots = _slots(cls)
+        names = {field.name for field in fields}
+        self.plain_size = len(names - slots) if slots <= names else -1
         _check_declarations(cls)
         stable = _stable_fields(cls, [field.name for field in fields])
         for field in fields:
@@ -153,6 +157,11 @@ class PayloadClass:
         validated = (field for field in self.fields if field.validator)
         has_validators = self.has_hooks or any(self.form != MODEL or not field.validator_type for field in validated)
         return self.declared_version or int(has_validators)
+
+    @property
+    def may_set_attributes(self) -> bool:
+        """Whether a hook may give an object attributes that are not fields."""
+        return self.has_hooks
 
     def accepts(self, value: object) -> bool:
         """Return whether a value is an object of this class or of a subclass."""
@@ -194,6 +203,21 @@ class PayloadClass:
     def attributes(self, instance: Any) -> Values:
         """Return the attributes that the class's hooks have set and that are not fields."""
         return {}
+
+    def check_attributes(self, instance: Any) -> None:
+        """Raise `ValueError` if an object has state beside its fields that a reader would not get."""
+        if len(getattr(instance, "__dict__", ())) == self.plain_size:
+            return
+        kind: type = instance.__class__
+        if self.cls in kind.__mro__[1:] and not self._is_same_model(kind):
+            return  # The application has accepted that what a subclass adds is lost.
+
+        others = _non_fields(instance)
+        for name in sorted(others.keys() - self.attributes(instance)):
+            cached: Any = getattr(kind, name, None)
+            rebuilt = {name: cached.func(instance)} if _is_cached(kind, name) else {}
+            if differing_attributes({name: others[name]}, rebuilt):
+                raise ValueError(LOST_ATTRIBUTE.format(name))
 
     def arguments(self, values: Values) -> Values:
         """Return values by the names that the constructor uses."""
@@ -237,7 +261,6 @@ class Dataclass(PayloadClass):
     """A class from the standard library's `dataclass`."""
 
     form = DATACLASS
-    may_set_attributes = True
 
     def __init__(self, hint: Any, fields: Sequence[Declared] | None = None) -> None:
         super().__init__(hint, _dataclass_fields(hint) if fields is None else fields)
@@ -255,17 +278,8 @@ class Dataclass(PayloadClass):
         if not self.has_hooks:
             return {}
 
-        slots = (
-            name
-            for base in self.cls.__mro__
-            for name, attribute in vars(base).items()
-            if type(attribute) is MemberDescriptorType
-        )
-        kind: type = instance.__class__  # The fields and cached properties of a subclass stay behind.
-        non_fields = {*getattr(instance, "__dict__", ()), *slots} - {*_field_names(kind), "__orig_class__"}
-        names = (name for name in sorted(non_fields) if not isinstance(getattr(kind, name, None), cached_property))
-
-        attributes = {name: getattr(instance, name) for name in names if hasattr(instance, name)}
+        others = _non_fields(instance)
+        attributes = {name: value for name, value in others.items() if not _is_cached(instance.__class__, name)}
         # Only the constructor can give a setter its value again, which no stored attribute could.
         return attributes | dict.fromkeys(self._setters, MISSING)
 
@@ -414,6 +428,47 @@ def _field_names(cls: Any) -> set[str]:
     if dataclasses.is_dataclass(cls):
         return {field.name for field in dataclasses.fields(cls)}
     return set(getattr(cls, "__pydantic_fields__", ()))
+
+
+def _slots(cls: type) -> set[str]:
+    members = (member for base in cls.__mro__ for member in vars(base).values() if type(member) is MemberDescriptorType)
+    return {member.__name__ for member in members if not member.__name__.startswith("__")}
+
+
+def _non_fields(instance: Any) -> Values:
+    """Return the attributes of an object that are neither fields of its own class nor SQLAlchemy's."""
+    kind: Any = instance.__class__
+    names = {*getattr(instance, "__dict__", ()), *_slots(kind)} - {*_field_names(kind), "__orig_class__"}
+    if hasattr(kind, "__mapper__"):
+        names -= {"_sa_instance_state", *kind.__mapper__.relationships.keys()}
+    return {name: getattr(instance, name) for name in sorted(names) if hasattr(instance, name)}
+
+
+def _is_cached(cls: type, name: str) -> bool:
+    return isinstance(getattr(cls, name, None), cached_property)
+
+
+def differing_attributes(sent: Values, rebuilt: Values) -> list[str]:
+    """Return the names whose values differ between an object and the one that a reader would build."""
+    first = _comparable(sent)
+    second = _comparable(rebuilt)
+    return sorted(name for name in sent | rebuilt if first.get(name, MISSING) != second.get(name, MISSING))
+
+
+def _comparable(value: Any, *, is_inner: bool = False) -> Any:
+    """A helper, such as a lock or a client, equals only itself. So its class and its public attributes stand for it."""
+    if type(value) is dict:
+        return {key: _comparable(item, is_inner=is_inner) for key, item in cast("Values", value).items()}
+    if type(value) in (list, tuple):
+        return [_comparable(item, is_inner=is_inner) for item in value]
+    if inspect.isroutine(value):
+        return value.__qualname__
+    if value.__class__.__eq__ is not object.__eq__ or isinstance(value, Enum | type):
+        return value
+
+    state: Values = {} if is_inner else getattr(value, "__dict__", {})
+    public = {name: item for name, item in state.items() if not name.startswith("_")}
+    return value.__class__, _comparable(public, is_inner=True)
 
 
 def _is_handwritten(cls: type, name: str) -> bool:

@@ -25,12 +25,14 @@ from google.protobuf.message import DecodeError, Message
 from amends._payloads.classes import (
     CHANGES,
     CHECKS,
+    LOST_ATTRIBUTE,
     AddedRules,
     Dataclass,
     Declared,
     KeyedDict,
     PayloadClass,
     Values,
+    differing_attributes,
 )
 from amends._payloads.protos.descriptors import descriptor_of
 from amends._payloads.readings import Holder, Reading, checked_fields, in_sensitive_field
@@ -468,6 +470,9 @@ class Codec:
 
     def _encode_flat(self, instance: object) -> Message | None:
         """Return None if the object needs marks, or is invalid. The general path then names the field."""
+        if len(getattr(instance, "__dict__", ())) != self.kind.plain_size:
+            return None
+
         encoded: Values = {}
         try:
             for name, kind in self._scalars.items():
@@ -505,6 +510,8 @@ class Codec:
 
         values = self.kind.values(instance)
         message, marks = self.encode_fields(values)
+        if self.is_class:
+            self.kind.check_attributes(instance)
 
         if defaults := {*self.kind.default_fields(instance), *self._likely_defaults(values)}:
             marks.default_fields.extend(sorted(self._numbers[name] for name in defaults))
@@ -515,7 +522,7 @@ class Codec:
             marks.sets_attributes = not marks.attributes  # They are not stored, so each reader must run the hooks.
             marks.values.extend(attribute_marks(attributes) if marks.attributes else ())
         if marks.sets_attributes:
-            self._require_repeatable(message, marks, next(iter(attributes)))
+            self._require_repeatable(message, marks, attributes)
 
         if self.kind.form != UNION or marks.values:
             add_marks(message, marks)
@@ -831,13 +838,11 @@ class Codec:
                         object.__setattr__(instance, name, value)
         return instance
 
-    def _require_repeatable(self, message: Message, marks: PayloadMarks, attribute: str) -> None:
-        """Only the hooks can set the attribute again, so running them twice must change no field."""
-        if not self.changed_fields:
-            return
-        decoded = self._decode_fields(message, marks, Reading.RESULT)
-        revalidated = self.kind.values(self._validate(decoded))
-        again, _ = self.encode_fields(revalidated)
+    def _require_repeatable(self, message: Message, marks: PayloadMarks, attributes: Values) -> None:
+        """Only the hooks can set the attributes again. They must give the same values, and change no field twice."""
+        rebuilt = self._validate(self._decode_fields(message, marks, Reading.RESULT))
+        again, _ = self.encode_fields(self.kind.values(rebuilt))
+        attribute = next(iter(attributes))
         for name in self.changed_fields:
             if getattr(again, name) != getattr(message, name):
                 hook = "__post_init__" if self.kind.form == DATACLASS else "a validator"
@@ -845,6 +850,9 @@ class Codec:
                     f"{self._prefix(attribute)}only {hook} can restore this attribute, but running it again "
                     f"changes {name}: make {attribute} a field or a property"
                 )
+
+        if lost := differing_attributes(attributes, self.kind.attributes(rebuilt)):
+            raise ValueError(LOST_ATTRIBUTE.format(lost[0]))
 
     def _prefix(self, name: str) -> str:
         return f"{self.kind.cls.__name__}.{name}: " if self.is_named else ""

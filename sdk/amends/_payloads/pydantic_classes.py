@@ -8,7 +8,6 @@ from copy import deepcopy
 from dataclasses import MISSING, replace
 from datetime import date, datetime
 from decimal import Decimal
-from enum import Enum
 from functools import partial
 from typing import Annotated, Any, Self, get_origin
 
@@ -36,6 +35,7 @@ from amends._payloads.classes import (
     Declared,
     PayloadClass,
     Values,
+    differing_attributes,
     new_instance,
 )
 from amends._payloads.validator_errors import HIDDEN, without_values
@@ -190,7 +190,6 @@ class Model(_Pydantic):
             self.add_hook(takes_dicts=True)
 
         self._private = cls.__private_attributes__
-        self.may_set_attributes = bool(self._private)
         derived = [name for name, private in self._private.items() if private.default_factory_takes_validated_data]
         if varying := derived or _differing(self._private_defaults(), self._private_defaults()):
             raise DefinitionError(
@@ -203,6 +202,10 @@ class Model(_Pydantic):
         arguments = generic["args"] or type_arguments(cls).values()
         if arguments and not any(has_constraints(expanded(argument)) for argument in arguments):
             self.generic_model = generic["origin"] or cls
+
+    @property
+    def may_set_attributes(self) -> bool:
+        return bool(self._private)
 
     def _private_defaults(self) -> Values:
         defaults = {name: attribute.get_default(call_default_factory=True) for name, attribute in self._private.items()}
@@ -217,7 +220,7 @@ class Model(_Pydantic):
         if changed and self.has_object_validator:
             with suppress(ValueError):
                 rebuilt: Any = self.validate(self.values(instance))
-                lost = _differing(*(_comparable(model.__pydantic_private__) for model in (instance, rebuilt)))
+                lost = differing_attributes(instance.__pydantic_private__, rebuilt.__pydantic_private__)
         if lost:
             raise ValueError(f"the private attribute {lost[0]} has been set, and would be lost: make it a field")
         return {"__pydantic_private__": instance.__pydantic_private__} if changed else {}
@@ -289,15 +292,6 @@ def describe_class(hint: Any) -> PayloadClass:
 
 def _differing(first: Values, second: Values) -> list[str]:
     return sorted(name for name in first | second if first.get(name, MISSING) != second.get(name, MISSING))
-
-
-def _comparable(private: Values) -> Values:
-    """A hook may make a helper, such as a lock, that equals only itself. Any other of its class stands for it."""
-    return {name: type(value) if _is_helper(value) else value for name, value in private.items()}
-
-
-def _is_helper(value: object) -> bool:
-    return type(value).__eq__ is object.__eq__ and not (isinstance(value, Enum) or callable(value))
 
 
 def constraint_check(hint: Any) -> Callable[[object], None]:
