@@ -6,6 +6,7 @@ The command cannot see which methods a saga function or a client-driven saga cal
 from collections.abc import Iterator, Sequence
 
 from amends._payloads.protos.descriptors import step_options
+from amends._protocol.definitions.side_effects import has_no_side_effects
 from amends._steps.services import ServedService
 from amends._warnings.emitting import is_accepted
 from amends._warnings.entries.definitions import UNDECLARED_GUARANTEE
@@ -24,11 +25,12 @@ def undeclared_guarantees(services: Sequence[ServedService], results: Sequence[C
 
 
 def _undeclared_methods(service: ServedService) -> Iterator[str]:
-    """A lookup needs no guarantee, and a stream cannot be a step."""
+    """A lookup or another read needs no guarantee, and a stream cannot be a step."""
     methods = service.descriptor.methods
     lookups = {step_options(method).lookup for method in methods}
     for method in methods:
         full_name = f"{service.name}/{method.name}"
         is_stream = method.client_streaming or method.server_streaming
-        if not (step_options(method).guarantee or is_stream or lookups & {method.name, full_name}):
+        only_reads = has_no_side_effects(method) or lookups & {method.name, full_name}
+        if not (step_options(method).guarantee or is_stream or only_reads):
             yield full_name

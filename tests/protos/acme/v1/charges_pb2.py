@@ -26,13 +26,15 @@ from acme.v1 import price_pb2 as acme_dot_v1_dot_price__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x61\x63me/v1/charges.proto\x12\x07\x61\x63me.v1\x1a\x13\x61\x63me/v1/price.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"Y\n\x13\x43reateChargeRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x1d\n\x05price\x18\x03 \x01(\x0b\x32\x0e.acme.v1.Price\"&\n\x10GetChargeRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\")\n\x13RefundChargeRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x16\n\x14RefundChargeResponse\"}\n\x06\x43harge\x12\x11\n\tcharge_id\x18\x01 \x01(\t\x12\x1d\n\x05price\x18\x02 \x01(\x0b\x32\x0e.acme.v1.Price\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08refunded\x18\x04 \x01(\x08\x32\xd4\x01\n\rChargeService\x12=\n\x0c\x43reateCharge\x12\x1c.acme.v1.CreateChargeRequest\x1a\x0f.acme.v1.Charge\x12\x37\n\tGetCharge\x12\x19.acme.v1.GetChargeRequest\x1a\x0f.acme.v1.Charge\x12K\n\x0cRefundCharge\x12\x1c.acme.v1.RefundChargeRequest\x1a\x1d.acme.v1.RefundChargeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x61\x63me/v1/charges.proto\x12\x07\x61\x63me.v1\x1a\x13\x61\x63me/v1/price.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"Y\n\x13\x43reateChargeRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x1d\n\x05price\x18\x03 \x01(\x0b\x32\x0e.acme.v1.Price\"&\n\x10GetChargeRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\")\n\x13RefundChargeRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x16\n\x14RefundChargeResponse\"}\n\x06\x43harge\x12\x11\n\tcharge_id\x18\x01 \x01(\t\x12\x1d\n\x05price\x18\x02 \x01(\x0b\x32\x0e.acme.v1.Price\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08refunded\x18\x04 \x01(\x08\x32\xd9\x01\n\rChargeService\x12=\n\x0c\x43reateCharge\x12\x1c.acme.v1.CreateChargeRequest\x1a\x0f.acme.v1.Charge\x12<\n\tGetCharge\x12\x19.acme.v1.GetChargeRequest\x1a\x0f.acme.v1.Charge\"\x03\x90\x02\x01\x12K\n\x0cRefundCharge\x12\x1c.acme.v1.RefundChargeRequest\x1a\x1d.acme.v1.RefundChargeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'acme.v1.charges_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_CHARGESERVICE'].methods_by_name['GetCharge']._loaded_options = None
+  _globals['_CHARGESERVICE'].methods_by_name['GetCharge']._serialized_options = b'\220\002\001'
   _globals['_CREATECHARGEREQUEST']._serialized_start=88
   _globals['_CREATECHARGEREQUEST']._serialized_end=177
   _globals['_GETCHARGEREQUEST']._serialized_start=179
@@ -44,5 +46,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHARGE']._serialized_start=286
   _globals['_CHARGE']._serialized_end=411
   _globals['_CHARGESERVICE']._serialized_start=414
-  _globals['_CHARGESERVICE']._serialized_end=626
+  _globals['_CHARGESERVICE']._serialized_end=631
 # @@protoc_insertion_point(module_scope)

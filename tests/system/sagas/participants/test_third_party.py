@@ -8,7 +8,7 @@ import pytest
 
 from acme.v1 import charges_pb2
 from acme.v1.charges_pb2 import Charge
-from amends import Committed, Compensated, Retry
+from amends import Committed, Compensated, Retry, key_uuid
 from amends.v1 import registry_service_pb2 as pb
 from amends.v1 import saga_pb2
 from scenario.v1.scenario_pb2 import ScenarioInput
@@ -16,6 +16,7 @@ from tests.support.api.samples import files_of
 from tests.support.scenarios.acme import (
     BOUND,
     CreateCharge,
+    GetCharge,
     RefundCharge,
     acme,
     charging,
@@ -40,6 +41,19 @@ async def test_registration_by_reflection(tmp_path: Path) -> None:
     assert known.services == ["acme.v1.ChargeService"]
     assert not known.instances
     assert known.connection.target == company.process.address
+
+
+@pytest.mark.slow
+async def test_method_without_side_effects_needs_no_compensation(tmp_path: Path) -> None:
+    async with acme(tmp_path) as company, in_process_coordinator(tmp_path) as coordinator:
+        await register_acme(coordinator, company.process.address)
+        await coordinator.client.run(charging("paid", "good"), ScenarioInput(), saga_id="s")
+
+        async with coordinator.client.open("audit") as saga:
+            request_id = str(key_uuid("default", "s/charge1/action"))
+            charge = await saga.call("read", GetCharge(request_id=request_id))
+
+        assert charge == company.charge("s", "charge1")
 
 
 @pytest.mark.slow
