@@ -1,6 +1,6 @@
-"""Lists what a saga function has received, so that the log of its failure can mask their sensitive fields."""
+"""Lists what a saga function has received, so that its rejection or its log can mask their sensitive fields."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -12,11 +12,18 @@ from amends._functions.runs.steps import AskedCall
 from amends._payloads import message_class, to_message
 from amends._protocol.payloads.wrappers import unwrap_named
 from amends._protocol.saga_functions import signal_of
+from amends._steps.context import StepContext
+from amends._steps.errors.rejection_messages import masked_metadata, masked_text, secrets_in
 from amends.errors import AmendsError
+from amends.v1.saga_pb2 import Failure
 
 
-def received_payloads(function: SagaFunction[Any, Any], request: object, run: Run | None) -> Iterator[Message]:
-    """Yield the input, and each response and signal that the run has delivered."""
+def received_payloads(
+    function: SagaFunction[Any, Any], launch: StepContext, request: object, run: Run | None
+) -> Iterator[Message]:
+    """Yield the input as it was sent and as it is now, and each response and signal that the run has delivered."""
+    if launch.state.served is not None and launch.state.served.message is not None:
+        yield launch.state.served.message
     with suppress(AmendsError):  # The function may have made its input invalid.
         yield to_message(function.input_class, request)
 
@@ -35,3 +42,10 @@ def received_payloads(function: SagaFunction[Any, Any], request: object, run: Ru
                 message = message_class(kind).FromString(outcome.response.value)
                 unwrap_named(message, outcome.response.TypeName(), outcome.response.value)
                 yield message
+
+
+def mask_rejection(rejection: Failure, payloads: Iterable[Message]) -> None:
+    """Mask the payloads' sensitive fields in the failure with which a function rolls its saga back."""
+    secrets = secrets_in(payloads)
+    rejection.message = masked_text(rejection.message, secrets)
+    rejection.metadata.update(masked_metadata(rejection.metadata, secrets))

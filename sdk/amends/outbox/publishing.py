@@ -8,6 +8,7 @@ from google.protobuf.message import Message
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from amends._storage.barrier.errors import ReadOnlyWriteError
 from amends._storage.barrier.life_cycle import current_block
 from amends._storage.outbox.errors import OutboxUseError
 from amends._storage.outbox.rows import Row, new_row
@@ -76,11 +77,14 @@ def publish(
 
 def add_row(row: Row, session: Session | AsyncSession | None) -> None:
     """Attach a row to the session's transaction, or to the current barrier's."""
+    block = current_block()
+    if isinstance(block, AsyncTransaction | SyncTransaction) and block.work.call.step.state.only_reads:
+        raise ReadOnlyWriteError  # The row would be inserted at the commit, after the barrier has checked for writes.
+
     if session is not None:
         writing.add(_sync_session(session), row)
         return
 
-    block = current_block()
     if isinstance(block, AsyncTransaction | SyncTransaction):
         writing.add(block.plain_session, row)
         return

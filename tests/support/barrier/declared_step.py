@@ -69,6 +69,29 @@ def declared_service(database, body, sessions=None):
     return service, sell
 
 
+def reading_service(database, body, sessions):
+    """The same for a step that is declared read-only, and so has no compensation."""
+    is_django = isinstance(database.sessions, str)
+    declared = amends.django.Database(database.sessions) if is_django else sessions or database.sessions
+    service = Service(f"declared.Shop{next(_numbers)}", barrier=declared)
+    if is_django:
+
+        def sell(sale: Sale) -> None:
+            body(DjangoSession(database.sessions))
+
+    elif database.plain:
+
+        def sell(sale: Sale, session) -> None:
+            body(session)
+
+    else:
+
+        async def sell(sale: Sale, session) -> None:
+            await session.run_sync(body)
+
+    return service, service.transaction(read_only=True)(sell)
+
+
 def effect_service(database, body, sessions):
     """The same for `barrier.effect`. `body` runs in the transaction that stores the action's result."""
     service = Service(f"declared.Shop{next(_numbers)}", barrier=sessions, guarantee=Guarantee.KEY)
@@ -94,12 +117,16 @@ def effect_service(database, body, sessions):
 
 
 @asynccontextmanager
-async def declared_step(database, body, sessions=None, *, effect=False):
+async def declared_step(database, body, sessions=None, *, effect=False, read_only=False):
     """Yield a function that calls the step as a coordinator would, and returns an `Answer`."""
-    service, _ = (effect_service if effect else declared_service)(database, body, sessions)
+    make_service = reading_service if read_only else effect_service if effect else declared_service
+    service, _ = make_service(database, body, sessions)
     sale = to_message(Sale, Sale(), "the request")
-    both = GetMessageClass(service.descriptor.methods_by_name["CompensateSell"].input_type)(action_request=sale)
-    calls = {"action": ("Sell", sale), "lookup": ("LookupSell", sale), "compensation": ("CompensateSell", both)}
+    calls = {"action": ("Sell", sale), "lookup": ("LookupSell", sale)}
+    if not read_only:
+        both = GetMessageClass(service.descriptor.methods_by_name["CompensateSell"].input_type)(action_request=sale)
+        calls["compensation"] = ("CompensateSell", both)
+
     server = ParticipantServer("shop", coordinator=NO_COORDINATOR, stop_grace_s=0)
     server.add(service)
     async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:

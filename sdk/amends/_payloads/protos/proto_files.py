@@ -17,6 +17,7 @@ from google.protobuf.descriptor_pb2 import (
 from google.protobuf.message import Message
 
 from amends._payloads.protos.descriptors import descriptor_set, new_pool, step_options
+from amends._protocol.definitions.side_effects import has_no_side_effects
 from amends.errors import DefinitionError
 from amends.v1 import annotations_pb2, code_changes_pb2
 
@@ -128,6 +129,11 @@ def heartbeat_s(method: MethodDescriptor | str) -> float:
     """Return the heartbeat in a method's annotation, or 0. An unknown "package.Service/Method" raises `KeyError`."""
     options = step_options(_method_named(method) if isinstance(method, str) else method)
     return options.heartbeat.ToMicroseconds() / 1e6
+
+
+def only_reads(name: str) -> bool:
+    """Return whether the proto of "package.Service/Method" says that it has no side effects, or raise `KeyError`."""
+    return has_no_side_effects(_method_named(name))
 
 
 def method_aliases(name: str) -> list[str]:

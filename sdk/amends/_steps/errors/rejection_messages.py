@@ -23,10 +23,12 @@ from amends._process.optional_classes import is_any_of
 from amends._protocol.payloads.rules import holds_sensitive
 from amends._steps.errors.exception_chains import held_exceptions
 from amends._steps.errors.known_libraries import is_installed, package_of
+from amends._steps.refusals import Rejected, TryLater, WiringFault
 from amends.errors import WrongMessageError
 
 _REDACTED = "[REDACTED]"
 _MIN_SECRET_LENGTH = 3  # A shorter value would match parts of ordinary words.
+_MIN_METADATA_SECRET_LENGTH = 8  # Programs read metadata, in which an amount may happen to equal a PIN.
 _QUERY = r"""[^\s"<>]*[^\s"<>'),.:\\]"""  # It leaves the punctuation that follows a URL.
 _URL_PATTERNS = (
     # A library may print a URL without its host, so a query is whatever follows a path or begins with `name=`.
@@ -86,7 +88,7 @@ def rejection_message(error: BaseException, request_type: type, request: object,
 
 def without_secrets(text: str, error: BaseException, payloads: Iterable[Message]) -> str:
     """Mask the payloads' sensitive fields in an exception's message or traceback. Without any, the text stays whole."""
-    secrets = _secrets_in(payloads)
+    secrets = secrets_in(payloads)
     if not secrets:
         return text
 
@@ -94,13 +96,33 @@ def without_secrets(text: str, error: BaseException, payloads: Iterable[Message]
     for link in held_exceptions(error):
         if quoted := exception_message(link):
             text = text.replace(quoted, _without_values(link, quoted))
+    return masked_text(text, secrets)
+
+
+def masked_text(text: str, secrets: Sequence[str]) -> str:
+    """Mask the values from `secrets_in` in a text."""
     return _masked(text, secrets, str, unquote, unquote_plus)
 
 
-def refusal_message(refusal: BaseException, text: str) -> str:
-    """Return the text of a handler's own refusal, without credentials if it quotes an installed library's exception.
+def masked_metadata(metadata: Mapping[str, str], secrets: Sequence[str]) -> dict[str, str]:
+    """Like `masked_text`, for the values of a rejection's metadata."""
+    long_secrets = [secret for secret in secrets if len(secret) >= _MIN_METADATA_SECRET_LENGTH]
+    return {key: masked_text(value, long_secrets) for key, value in metadata.items()}
 
-    Any other text stays as it is, because the application may send a link with a query to the saga's starter.
+
+def mask_refusal(refusal: Rejected | TryLater | WiringFault, request: Message | None) -> None:
+    """Remove secrets from a handler's own refusal, before anything stores, sends or quotes it."""
+    payloads = () if request is None else (request,)
+    refusal.message = refusal_message(refusal, refusal.message, payloads)
+    refusal.args = (refusal.message,)
+    if isinstance(refusal, Rejected) and refusal.metadata:
+        refusal.metadata = masked_metadata(refusal.metadata, secrets_in(payloads))
+
+
+def refusal_message(refusal: BaseException, text: str, payloads: Iterable[Message] = ()) -> str:
+    """Mask the sensitive fields, and also drop credentials if the text quotes an installed library's exception.
+
+    Any other URL stays as it is, because the application may send a link with a query to the saga's starter.
     """
     links = held_exceptions(refusal)[1:]
     # A header that is not ASCII raises `UnicodeEncodeError`, whose `repr` has the whole value.
@@ -108,7 +130,7 @@ def refusal_message(refusal: BaseException, text: str) -> str:
     shortened = _without_reprs(text, causes)
     is_quoted = shortened != text or any(quoted and quoted in text for quoted in map(exception_message, causes))
 
-    shortened = _without_invalid_headers(shortened, links)
+    shortened = without_secrets(_without_invalid_headers(shortened, links), refusal, payloads)
     return _substituted(shortened, (*_URL_PATTERNS, *_HEADER_PATTERNS)) if is_quoted else shortened
 
 
@@ -177,10 +199,10 @@ def _without_values(error: Any, text: str) -> str:
 def _secrets(request_type: type, request: object) -> list[str]:
     if not any(map(holds_sensitive, descriptor_of(message_class(request_type)).fields)):
         return []
-    return _secrets_in([to_message(request_type, request)])
+    return secrets_in([to_message(request_type, request)])
 
 
-def _secrets_in(payloads: Iterable[Message]) -> list[str]:
+def secrets_in(payloads: Iterable[Message]) -> list[str]:
     """Return the sensitive values. The longest goes first, because one secret may contain another."""
     marked = [payload for payload in payloads if any(map(holds_sensitive, descriptor_of(type(payload)).fields))]
     sensitive = _sensitive_texts(marked, is_sensitive=False)

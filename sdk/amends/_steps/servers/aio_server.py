@@ -24,7 +24,7 @@ from amends._steps.call import (
     served_method,
 )
 from amends._steps.concurrency import CallsInFlight, HandlerThreads
-from amends._steps.context import by_key, current_step
+from amends._steps.context import by_key, current_step, current_step_or_none, masked_for
 from amends._steps.handler_contexts import ContextInThread
 from amends._steps.open_barriers import Verdict
 from amends._steps.refusals import NotInStep
@@ -212,11 +212,12 @@ class _BoundedContext:
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         context = self._context
         trailing_metadata = trailing_metadata or context.trailing_metadata() or ()
+        details = masked_for(current_step_or_none(), details or context.details())
         with suppress(NotInStep):
             if (doubt := error_replacing_status(current_step(), code, trailing_metadata)) is not None:
                 raise doubt
 
-        text, trailers = wire.fit(details or context.details(), trailing_metadata)
+        text, trailers = wire.fit(details, trailing_metadata)
         context.set_trailing_metadata(trailers)
         await context.abort(code, text, trailers)
 

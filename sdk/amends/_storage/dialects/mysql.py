@@ -97,6 +97,12 @@ class Mysql(Dialect):
         "@amends_row_wait = NULL, @amends_table_wait = NULL"
     )
 
+    # A transaction cannot become read-only after its first write. These counters include stored routines.
+    count_writes = (
+        "SHOW SESSION STATUS WHERE variable_name IN ('Com_insert', 'Com_insert_select', 'Com_replace', "
+        "'Com_replace_select', 'Com_update', 'Com_update_multi', 'Com_delete', 'Com_delete_multi', 'Com_load')"
+    )
+
     # This is the error of a statement that was killed.
     failing_sql = "SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1317, MESSAGE_TEXT = 'injected_by_the_fault_matrix'"
 

@@ -14,6 +14,7 @@ class Sqlite(Dialect):
 
     now_s = "((julianday('now') - 2440587.5) * 86400.0)"
     is_file = True
+    count_writes = "SELECT total_changes(), (SELECT count(*) FROM sqlite_master)"
 
     def has_rolled_back(self, execute: Execute, sqlstates: Collection[str | None]) -> bool:
         return TRANSACTION_ROLLBACK in sqlstates
