@@ -13,7 +13,7 @@ from amends._payloads import message_class, to_message
 from amends._protocol.payloads.wrappers import unwrap_named
 from amends._protocol.saga_functions import signal_of
 from amends._steps.context import StepContext
-from amends._steps.errors.rejection_messages import masked_metadata, masked_text, secrets_in
+from amends._steps.sensitive_values import masked_metadata, masked_text, secrets_in
 from amends.errors import AmendsError
 from amends.v1.saga_pb2 import Failure
 

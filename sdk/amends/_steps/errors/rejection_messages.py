@@ -8,10 +8,10 @@ values, also where the application has copied them.
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, cast
+from typing import Any
 from urllib.parse import unquote, unquote_plus
 
 from google.protobuf.message import Message
@@ -24,11 +24,9 @@ from amends._protocol.payloads.rules import holds_sensitive
 from amends._steps.errors.exception_chains import held_exceptions
 from amends._steps.errors.known_libraries import is_installed, package_of
 from amends._steps.refusals import Rejected, TryLater, WiringFault
+from amends._steps.sensitive_values import REDACTED, masked_metadata, masked_text, masked_with, secrets_in
 from amends.errors import WrongMessageError
 
-_REDACTED = "[REDACTED]"
-_MIN_SECRET_LENGTH = 3  # A shorter value would match parts of ordinary words.
-_MIN_METADATA_SECRET_LENGTH = 8  # Programs read metadata, in which an amount may happen to equal a PIN.
 _QUERY = r"""[^\s"<>]*[^\s"<>'),.:\\]"""  # It leaves the punctuation that follows a URL.
 _URL_PATTERNS = (
     # A library may print a URL without its host, so a query is whatever follows a path or begins with `name=`.
@@ -40,9 +38,9 @@ _HEADER_NAME = r"""(?:authorization|cookie|api_?key|-key|-secret|-token)\\?['"][
 _UNTIL_CLOSING_QUOTE = r"(?:(?!\2)(?:\\\\\\.|\\.|.))+"  # It skips a quote that is escaped once or twice.
 _HEADER_PATTERNS = (
     # These are printed headers, as in `{'Authorization': 'Digest response="123"'}`.
-    (re.compile(rf"""(?i)((?:{_HEADER_NAME})b?(\\?['"])){_UNTIL_CLOSING_QUOTE}"""), rf"\1{_REDACTED}"),
+    (re.compile(rf"""(?i)((?:{_HEADER_NAME})b?(\\?['"])){_UNTIL_CLOSING_QUOTE}"""), rf"\1{REDACTED}"),
     # No word, as in "Bearer authentication", is this long.
-    (re.compile(r"""\b(Bearer|Basic) [^\s'"\\]{20,}"""), rf"\1 {_REDACTED}"),
+    (re.compile(r"""\b(Bearer|Basic) [^\s'"\\]{20,}"""), rf"\1 {REDACTED}"),
 )
 """These also match an application's own words, such as `{"cookie": "chocolate"}`."""
 
@@ -54,7 +52,7 @@ _INVALID_HEADER_PHRASES = (
     r"metadata was invalid: (?=[\[(])",  # gRPC
 )
 _INVALID_HEADER = re.compile(
-    rf"(?s)({'|'.join(_INVALID_HEADER_PHRASES)})(?!{re.escape(_REDACTED)}).+?(?= must be of type |\Z)"
+    rf"(?s)({'|'.join(_INVALID_HEADER_PHRASES)})(?!{re.escape(REDACTED)}).+?(?= must be of type |\Z)"
 )
 """Several libraries report an invalid header with a built-in exception, so only their wording identifies them."""
 
@@ -78,12 +76,12 @@ def rejection_message(error: BaseException, request_type: type, request: object,
     text = _without_invalid_headers(text, links[1:])
 
     # A sensitive value may itself be a URL, which would no longer be found without its query.
-    text = _substituted(_masked(text, secrets, str), _URL_PATTERNS)
+    text = _substituted(masked_with(text, secrets, str), _URL_PATTERNS)
     if step_module is None or any(_is_of_library(link, step_module) for link in links):
         text = _substituted(text, _HEADER_PATTERNS)
 
     # Decoding comes last, because it can put a space into a query.
-    return _masked(text, secrets, unquote, unquote_plus) or type(error).__name__
+    return masked_with(text, secrets, unquote, unquote_plus) or type(error).__name__
 
 
 def without_secrets(text: str, error: BaseException, payloads: Iterable[Message]) -> str:
@@ -97,17 +95,6 @@ def without_secrets(text: str, error: BaseException, payloads: Iterable[Message]
         if quoted := exception_message(link):
             text = text.replace(quoted, _without_values(link, quoted))
     return masked_text(text, secrets)
-
-
-def masked_text(text: str, secrets: Sequence[str]) -> str:
-    """Mask the values from `secrets_in` in a text."""
-    return _masked(text, secrets, str, unquote, unquote_plus)
-
-
-def masked_metadata(metadata: Mapping[str, str], secrets: Sequence[str]) -> dict[str, str]:
-    """Like `masked_text`, for the values of a rejection's metadata."""
-    long_secrets = [secret for secret in secrets if len(secret) >= _MIN_METADATA_SECRET_LENGTH]
-    return {key: masked_text(value, long_secrets) for key, value in metadata.items()}
 
 
 def mask_refusal(refusal: Rejected | TryLater | WiringFault, request: Message | None) -> None:
@@ -150,7 +137,7 @@ def _substituted(text: str, patterns: Sequence[tuple[re.Pattern[str], str]]) -> 
 
 def _without_invalid_headers(text: str, causes: Sequence[BaseException]) -> str:
     """Drop the value that a library quotes when it refuses a header, such as a token that ends in a newline."""
-    redact = partial(_INVALID_HEADER.sub, rf"\1{_REDACTED}")
+    redact = partial(_INVALID_HEADER.sub, rf"\1{REDACTED}")
 
     # The value ends where the innermost cause's message does, so the application's later words can stay.
     for message in map(exception_message, reversed(causes)):
@@ -200,35 +187,3 @@ def _secrets(request_type: type, request: object) -> list[str]:
     if not any(map(holds_sensitive, descriptor_of(message_class(request_type)).fields)):
         return []
     return secrets_in([to_message(request_type, request)])
-
-
-def secrets_in(payloads: Iterable[Message]) -> list[str]:
-    """Return the sensitive values. The longest goes first, because one secret may contain another."""
-    marked = [payload for payload in payloads if any(map(holds_sensitive, descriptor_of(type(payload)).fields))]
-    sensitive = _sensitive_texts(marked, is_sensitive=False)
-    secrets = {secret for secret in sensitive if len(secret) >= _MIN_SECRET_LENGTH}
-    return sorted(sorted(secrets), key=len, reverse=True)
-
-
-def _masked(text: str, secrets: Sequence[str], *decoders: Callable[[str], str]) -> str:
-    for secret in secrets:
-        for decode in decoders:
-            if secret in decode(text):
-                text = decode(text).replace(secret, _REDACTED)
-    return text
-
-
-def _sensitive_texts(value: object, *, is_sensitive: bool) -> Iterator[str]:
-    """Yield the ways in which an exception may print each value inside a field that has `debug_redact`."""
-    if isinstance(value, Message):
-        for field, content in value.ListFields():
-            yield from _sensitive_texts(content, is_sensitive=is_sensitive or field.GetOptions().debug_redact)
-    elif isinstance(value, Mapping):
-        yield from _sensitive_texts(list(cast("Any", value).items()), is_sensitive=is_sensitive)
-    elif isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        for item in cast("Sequence[object]", value):
-            yield from _sensitive_texts(item, is_sensitive=is_sensitive)
-    elif is_sensitive:
-        yield repr(value).removeprefix("b").strip("'\"")
-        printed = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
-        yield from printed.strip().splitlines()
