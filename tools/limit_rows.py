@@ -99,7 +99,7 @@ ROWS = (
     (
         "Timeout of a saga, a sleep, or a wait for a signal or for locks",
         f"{waits.LONGEST_SAGA_US // durations.DAY_US:,} days",
-        "",
+        "A saga function may wait longer for a signal, or sleep `until=` a later time beside another wait",
     ),
     (
         "Generations of child sagas, and descendants",

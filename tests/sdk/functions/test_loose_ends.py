@@ -54,6 +54,54 @@ async def test_gathered_rejection_is_handled_only_by_dismissing_it(shop, handlin
     assert shop.log == (["pay", "ship"] if handling == "dismisses" else [])
 
 
+@pytest.mark.parametrize("first", [Rejected, ConnectionError])
+@on_virtual_time
+async def test_catching_a_rejection_of_a_gather_handles_its_other_rejections(shop, first):
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        with suppress(first):
+            await asyncio.gather(fail(first("tea")), fail(Rejected("cup")))
+        await pay_and_ship(saga, shop)
+
+    assert await shop.fault(flow) == (None if first is Rejected else "unread-failure")
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("pays", ["before the rejection", "before the upgrade", "after the upgrade"])
+@on_virtual_time
+async def test_saga_that_went_on_without_dismiss_needs_no_patch(shop, pays, is_edited):
+    """Reading `reason` handled a rejection in 0.13.0, which left the same history as `dismiss` does."""
+    dismisses = True
+
+    @shop.saga()
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        if pays == "before the rejection":
+            await saga.pivot(shop.do("pay"))
+        (rejection,) = await asyncio.gather(fail(Rejected("no gift")), return_exceptions=True)
+        if dismisses:
+            rejection.dismiss()
+        if pays == "before the upgrade":
+            await saga.pivot(shop.do("pay"))
+        await saga.wait_for("go", Event)
+        if pays == "after the upgrade":
+            await saga.pivot(shop.do("pay"))
+
+    async with shop.started(flow) as handle:
+        await at(60)
+        dismisses = is_edited
+        await handle.signal("go", Event("1"))
+        await at(120)
+        letters = (await handle.get()).dead_letters
+        assert bool(letters) == (not is_edited and pays != "before the upgrade")
+
+        dismisses = True
+        for letter in letters:
+            await shop.rehearsal.retry(letter.dead_letter_id)
+        assert isinstance(await shop.end(handle), Committed)
+
+    assert shop.log == ["pay"]
+
+
 @pytest.mark.parametrize("is_paid", [False, True])
 @on_virtual_time
 async def test_gathered_bug_is_no_reservation(shop, is_paid):

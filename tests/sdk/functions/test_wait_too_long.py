@@ -263,6 +263,15 @@ async def test_listener_with_a_far_deadline_needs_no_attention_while_its_functio
         assert not (await handle.get()).dead_letters
 
 
+@on_virtual_time
+async def test_sleep_until_any_date_may_race_a_signal(shop):
+    @shop.saga(signals=[go])
+    async def flow(saga: RunningSaga, item: Item) -> None:
+        await first_of(saga.sleep("cutover", until=datetime.max.replace(tzinfo=UTC)), saga.receive(go, timeout=MINUTE))
+
+    assert isinstance(await shop.run(flow), Committed)
+
+
 # Declared sagas
 
 
