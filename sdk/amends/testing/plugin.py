@@ -15,7 +15,6 @@ import pluggy
 import pytest
 
 from amends.testing._matrix.advice import SHARED_DATABASE, WARNINGS_TITLE
-from amends.testing._matrix.pytest_filters import arguments_for, is_deselected
 
 if TYPE_CHECKING:
     from amends.testing._matrix.matrix import AnyMatrix, MatrixCase
@@ -88,10 +87,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     options = metafunc.config.option
     # No fixture is active yet. A world that relies on one, say to select a test database, must not be created now.
     has_fixtures = not HARMLESS_FIXTURES.issuperset(metafunc.fixturenames)
-    is_filtered_out = is_deselected(metafunc.definition, has_fixtures=has_fixtures)
-    arguments = [] if is_filtered_out else arguments_for(metafunc.definition)
-
     # A node id may name a case that the selection lacks, such as one that `--fault-all` has printed.
+    arguments = [argument for argument in metafunc.config.args if _may_select(argument, metafunc.definition)]
     ids = {argument.partition(f"::{test}[")[2].removesuffix("]") for argument in arguments} - {""}
     named = [] if has_fixtures else list(_named_cases(selections, ids, options.fault_seed, postpone=False))
     has_only_ids = all(argument.endswith("]") and "::" in argument for argument in arguments)
@@ -158,6 +155,17 @@ def _matrices_of(mark: pytest.Mark, test: str) -> list[AnyMatrix]:
     return matrices
 
 
+def _may_select(argument: str, test: pytest.Item) -> bool:
+    """pytest applies node ids and `-k` only after every matrix has run its saga to list its cases."""
+    keyword: str = test.config.option.keyword
+    if keyword.isidentifier() and keyword.startswith("test_") and keyword.lower() not in test.nodeid.lower():
+        return False
+
+    path, *names = argument.partition("[")[0].split("::")
+    is_other_file = path.endswith(".py") and not path.endswith(test.path.name)
+    return not is_other_file and names == test.nodeid.split("::")[1 : len(names) + 1]
+
+
 def _selection_of(mark: pytest.Mark, test: str) -> Selection:
     from amends.testing._matrix.planning.selection import Selection
 
@@ -175,11 +183,7 @@ def _selection_of(mark: pytest.Mark, test: str) -> Selection:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a marked test for which pytest generated no cases."""
     if isinstance(item, pytest.Function) and item.get_closest_marker(MARK) and _case_of(item) is None:
-        pytest.fail(
-            f"{MARK} cannot mark a pytest.param or a unittest.TestCase: mark a test function. "
-            "If -m has selected this test by a marker that an installed plugin adds, put that marker on the test",
-            pytrace=False,
-        )
+        pytest.fail(f"{MARK} cannot mark a pytest.param or a unittest.TestCase: mark a test function", pytrace=False)
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -18,7 +18,6 @@ from {__name__} import matrix_named
 def test_order(fault_case): ...
 
 
-@pytest.mark.nightly(region="eu")
 class TestRefunds:
     @pytest.mark.fault_matrix(matrix_named("refund"), sample=True)
     def test_refund(self, fault_case): ...
@@ -32,7 +31,7 @@ import pytest
 from {__name__} import matrix_named
 
 
-@pytest.fixture(params=[pytest.param("test_visa", marks=pytest.mark.nightly)])
+@pytest.fixture(params=["visa"])
 def card(): ...
 
 
@@ -79,16 +78,16 @@ def collect(tmp_path, monkeypatch):
     """Return a function that collects in this process, which saves the imports of a new one."""
     (tmp_path / "test_shop.py").write_text(SHOP)
     (tmp_path / "test_cards.py").write_text(CARDS)
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = nightly\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     searched.clear()
 
-    def selected_tests(*arguments, plugins=()):
+    def selected_tests(*arguments):
         selected = Selected()
         options = ["--collect-only", "--disable-plugin-autoload", "--import-mode=importlib", "--assert=plain"]
         options += ["-pno:cacheprovider", "-pno:faulthandler", "-pno:unraisableexception"]
-        assert pytest.main([*options, *arguments], plugins=[plugin, selected, *plugins]) == pytest.ExitCode.OK
+        assert pytest.main([*options, *arguments], plugins=[plugin, selected]) == pytest.ExitCode.OK
         return selected.names
 
     yield selected_tests
@@ -113,47 +112,15 @@ def test_a_node_id_searches_no_other_matrix(collect, arguments, tests, matrices)
 
 
 @pytest.mark.parametrize(
-    ("option", "expression", "tests", "matrices"),
+    ("keyword", "tests", "matrices"),
     [
-        ("-k", "test_order", {"test_order"}, {"order"}),
-        ("-k", "test_plain or (test_refund and no-fault)", {"test_plain", "test_refund"}, {"refund"}),
-        ("-k", "not REFUNDS", {"test_order", "test_plain"}, {"order"}),
-        ("-m", "nightly", {"test_refund"}, {"refund"}),
-        ("-m", "not nightly", {"test_order", "test_plain"}, {"order"}),
+        ("test_order", {"test_order"}, {"order"}),
+        ("test_plain", {"test_plain"}, set()),
+        ("test_shop", {"test_order", "test_refund", "test_plain"}, {"order", "refund"}),
+        ("empty/no-fault", {"test_order", "test_refund"}, {"order", "refund"}),
+        ("test_plain or test_refund", {"test_plain", "test_refund"}, {"order", "refund"}),
     ],
 )
-def test_a_filter_searches_no_other_matrix(collect, option, expression, tests, matrices):
-    assert collect("test_shop.py", option, expression) == tests
+def test_only_a_keyword_that_names_a_test_searches_no_other_matrix(collect, keyword, tests, matrices):
+    assert collect("test_shop.py", "-k", keyword) == tests
     assert searched == matrices
-
-
-@pytest.mark.parametrize(
-    ("arguments", "tests"),
-    [
-        (["test_shop.py", "-k", "empty/no-fault"], {"test_order", "test_refund"}),
-        (["test_shop.py", "-m", "fault_matrix and not nightly(region='us')"], {"test_order", "test_refund"}),
-    ],
-)
-def test_a_filter_that_needs_the_cases_gets_them(collect, arguments, tests):
-    assert collect(*arguments) == tests
-    assert {f"test_{name}" for name in searched} == tests
-
-
-def test_the_hook_of_an_installed_plugin_causes_no_search(collect):
-    assert collect("test_shop.py", "-p", "hypothesispytest", "-m", "nightly") == {"test_refund"}
-    assert searched == {"refund"}
-
-
-@pytest.mark.parametrize(("option", "expression"), [("-k", "test_visa"), ("-m", "nightly")])
-def test_the_parameter_of_a_fixture_selects_a_test(collect, option, expression):
-    assert collect("test_cards.py", option, expression) == {"test_card"}
-
-
-def test_a_marker_that_a_local_plugin_adds_to_single_cases_selects_them(collect):
-    class Marker:
-        def pytest_collection_modifyitems(self, items):
-            for item in items:
-                if item.name == "test_order[empty/no-fault]":
-                    item.add_marker("nightly")
-
-    assert collect("test_shop.py", "-m", "nightly", plugins=[Marker()]) == {"test_order", "test_refund"}
