@@ -24,4 +24,4 @@ modules:
       ignore_only:
         RPC_REQUEST_STANDARD_NAME: [tests/protos/scripted] # its three services share their messages
 breaking:
-  use: [FILE]
+  use: [FILE, FIELD_NO_DELETE_UNLESS_NAME_RESERVED, FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED]

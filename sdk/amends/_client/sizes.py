@@ -17,8 +17,8 @@ async def require_fit(transport: Transport, payload_type: Any, value: object, wh
 
     # The limit is not cached, because an operator may raise it at any time.
     node = await transport.call(transport.sagas.GetRelease, GetReleaseRequest(), doing="reading the payload limit")
-    limit_bytes = node.payload_limit_bytes  # A node of 0.12.0 reports none.
-    if limit_bytes and is_large(payload_type, value, limit_bytes):
+    limit_bytes = node.payload_limit_bytes
+    if is_large(payload_type, value, limit_bytes):
         raise InvalidRequestError(
             f"{what} has more than {limit_bytes} bytes, which is the coordinator's AMENDS_PAYLOAD_LIMIT_BYTES",
             reason=TOO_LARGE,

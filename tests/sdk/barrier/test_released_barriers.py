@@ -71,6 +71,8 @@ class Proxy(grpc.GenericRpcHandler):
     """Awaited before the reply to a saga's first call."""
     forgiving = False
     """Turns the rejection of a handler that lacks the stored response into OK, as if it had just returned."""
+    undo_keys = None
+    """The header `amends-undo-keys` of the last spend."""
 
     def service(self, details):
         async def call(request, context):
@@ -79,6 +81,9 @@ class Proxy(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(call)
 
     async def _call(self, path, request, context):
+        if path.endswith("/Spend"):
+            self.undo_keys = dict(context.invocation_metadata()).get("amends-undo-keys")
+
         fault = self.first
         self.first = ""
         hook = self.after_first
@@ -355,7 +360,7 @@ async def test_changed_barrier_proves_nothing_about_an_unknown_attempt(
 
 @pytest.mark.invariant("S3")
 async def test_undone_work_is_not_taken_for_done_under_keys_with_a_name(proxied, points_service, database, tmp_path):
-    """The previous release's barrier stops the saga, because it finds the compensation only by `amends-undo-keys`."""
+    """A Go barrier that a user copied from 0.12.0 finds the compensation only by `amends-undo-keys`."""
     saga = definition(lookup=True)
 
     async with proxying(tmp_path, database, AMENDS_LEDGER_NAME="north") as named:
@@ -363,6 +368,7 @@ async def test_undone_work_is_not_taken_for_done_under_keys_with_a_name(proxied,
         end, points = await named.play(saga, 5, "roll back")
         assert isinstance(end, Compensated)
         assert points == INITIAL_POINTS
+        assert named.proxy.undo_keys == f"north/{end.saga_id}/spend/compensation"
 
         earlier = end.saga_id
         for first in ("", "lose the request"):

@@ -83,7 +83,9 @@ class SagaApi:
                         "WatchSaga": self._stream(),
                         "AbortSaga": self._method(self._abort, AbortSagaRequest),
                         "GetRelease": grpc.unary_unary_rpc_method_handler(
-                            lambda *_: GetReleaseResponse(release=RELEASE).SerializeToString()
+                            lambda *_: GetReleaseResponse(
+                                release=RELEASE, payload_limit_bytes=1 << 20
+                            ).SerializeToString()
                         ),
                     },
                 ),

@@ -64,7 +64,7 @@ class FakeCoordinator(SagaServiceServicer):
             self._moved.notify_all()
 
     async def GetRelease(self, request, context):
-        return api.GetReleaseResponse(release=self.release)
+        return api.GetReleaseResponse(release=self.release, payload_limit_bytes=1 << 20)
 
     async def RegisterSagaDefinition(
         self, request: api.RegisterSagaDefinitionRequest, context: Context

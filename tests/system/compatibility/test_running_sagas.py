@@ -110,7 +110,7 @@ async def test_rolling_upgrade_replaces_the_nodes_and_then_the_workers_and_clien
     await begin(previous_release, new, "back")
     await finish(previous_release, old, "back")
 
-    # Only today's SDK has keys. Its saga claims one while the old node still runs.
+    # A saga of today's SDK claims a key while the old node still runs.
     async with serving("carrier", new.address, carrier), SagaClient(new.address) as client:
         await client.start(parcel("TRK1"), saga_id="parcel")
         await send_to_key(new, "12")

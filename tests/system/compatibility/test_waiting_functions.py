@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.release import call_under, releases_since
+from tests.support.release import RELEASES, call_under, release_tree, releases_since
 from tests.system.compatibility import unseen_signals
 from tests.system.compatibility.journal import calls_of
 from tests.system.compatibility.waiting_functions import play
@@ -24,10 +24,13 @@ async def test_released_history_replays_without_repeating_a_step(release, ledger
     assert sorted(calls_of("aborted")[len(RELEASED_CALLS) :]) == ["apologize", "release CUP", "release TEA"]
 
 
-async def test_history_keeps_what_the_previous_release_did_with_an_unseen_signal(previous_release, tmp_path):
-    """The dropped task's payment was still unseen at the upgrade, so the next wait gets it."""
+async def test_history_keeps_what_an_older_release_did_with_an_unseen_signal(tmp_path):
+    """The dropped task's payment was still unseen at the upgrade, so the next wait gets it.
+
+    The dump of 0.12.0 has no such history, so the test runs that release's code to write one.
+    """
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
-    await call_under(previous_release, unseen_signals.begin, url)
+    await call_under(release_tree(RELEASES["0.12.0"]), unseen_signals.begin, url)
 
     payments = await unseen_signals.finish(url)
 

@@ -94,7 +94,7 @@ def read_payload(argument: str, option: str, read_limit: Callable[[], int]) -> J
         raise CommandError(f"Cannot read {option} from {name!r}: {error.strerror or error}") from error
     if len(data) > FILE_LIMIT_BYTES:
         raise CommandError(f"{option} is larger than {FILE_LIMIT_BYTES >> 20} MiB, which is the limit for JSON.")
-    if _is_larger(data, _DEFAULT_PAYLOAD_LIMIT_BYTES) and (limit := read_limit()) and _is_larger(data, limit):
+    if _is_larger(data, _DEFAULT_PAYLOAD_LIMIT_BYTES) and _is_larger(data, limit := read_limit()):
         raise CommandError(
             f"{option} would have more than {limit} bytes, which is the coordinator's AMENDS_PAYLOAD_LIMIT_BYTES.",
             "Pass large data by reference, such as a URL. Nothing was stored.",

@@ -150,7 +150,7 @@ async def test_development_node_makes_its_workers_replay(shop, workers, monkeypa
 @pytest.mark.parametrize(
     "change",
     [KnownHistory.Clear, lambda known: known.outcome_time.FromSeconds(1)],
-    ids=["node_of_the_previous_release", "another_history"],
+    ids=["no_known_history", "another_history"],
 )
 @on_virtual_time
 async def test_run_is_replayed_unless_the_node_confirms_its_history(shop, workers, monkeypatch, change):

@@ -9,7 +9,6 @@ import pytest
 from sqlalchemy import NullPool, create_engine, delete, select, update
 
 from amends import ParticipantServer, RunningSaga, Service, Signal, SyncSagaClient
-from amends._functions.runs.steps import AskedWait
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.engine.cluster import retention
@@ -92,7 +91,7 @@ async def test_senders_at_every_node_race_the_claim(site):
 
     assert outputs == [["a", "b", "c"]] * 6
     assert not await site.kept()
-    assert set(site.execute(select(schema.saga.c.format))) == {(12,)}  # which a node of 0.12.0 leaves alone
+    assert set(site.execute(select(schema.saga.c.format))) == {(12,)}
 
 
 async def test_blocking_client_sends_a_signal_that_the_ledger_encrypts(site):
@@ -171,8 +170,3 @@ async def test_backup_from_the_middle_of_a_drain_delivers_each_signal_once(tmp_p
         end = await asyncio.wait_for(node.client.run(parcel("TRK"), saga_id="s"), BOUND_S)
         assert end.output == ["a", "b", "c"]
         assert not await site.kept()
-
-
-async def test_node_that_ignores_the_key_finds_no_valid_wait():
-    """A node of 0.12.0 refuses an empty `step`, as it refuses the empty `saga_id` of a signal for a key."""
-    assert AskedWait.of("scan-1", None, None, past_pivot=False, key="TRK").wait.step == ""
