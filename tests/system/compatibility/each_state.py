@@ -39,7 +39,11 @@ BEHAVIOURS = {
     "slow/action": ["hold"],
     "lingering/compensation": ["hold"],
 }
-IN_FLIGHT = {"running/slow/action", "compensating/lingering/compensation"}
+IN_FLIGHT = {("running", "slow", "action"), ("compensating", "lingering", "compensation")}
+
+
+def calls_with_an_effect():
+    return {(entry.saga_id, entry.step, entry.direction) for entry in JOURNAL.read() if entry.event == "effect"}
 
 
 async def begin(address, node_pid):
@@ -51,10 +55,7 @@ async def begin(address, node_pid):
             handle = await client.start(saga, INPUT, saga_id=name, labels={"team": "a"})
             if name in STOPPED:
                 assert isinstance(await handle.wait(), STOPPED[name])
-        await eventually(
-            lambda: {entry.key for entry in JOURNAL.effects() + JOURNAL.effects("compensation")} >= IN_FLIGHT,
-            what="calls in flight",
-        )
+        await eventually(lambda: calls_with_an_effect() >= IN_FLIGHT, what="calls in flight")
 
         SHOWN.write_text(json.dumps({name: MessageToDict(await client.get(name)) for name in STOPPED}), "utf-8")
         os.kill(node_pid, signal.SIGKILL)

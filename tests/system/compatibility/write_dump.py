@@ -34,12 +34,15 @@ from tests.system.compatibility import (
     approvals,
     depot,
     each_state,
+    keyed_parcels,
     long_orders,
     orders,
     outbox_starts,
     paused_agents,
     paused_graph,
     plain_payloads,
+    scheduled_reports,
+    tenant_imports,
     waiting_functions,
 )
 
@@ -98,15 +101,38 @@ async def checkpoint(url):
         await call(long_orders.begin_restore, node.address)
 
 
-async def encrypted(url):
-    token = await command("token", "create", "admin", "--role", "operator")
-    Path("token").write_text(token.strip(), "utf-8")
+async def create_key_file():
     key_file = Path("ledger.keys")
     key_file.touch(mode=0o600)
     key_file.write_text(await command("key", "create"), "utf-8")
+    return str(key_file)
 
-    async with node_on(url, AMENDS_ENCRYPTION_KEY_FILE=str(key_file)) as node:
+
+async def encrypted(url):
+    token = await command("token", "create", "admin", "--role", "operator")
+    Path("token").write_text(token.strip(), "utf-8")
+
+    async with node_on(url, AMENDS_ENCRYPTION_KEY_FILE=await create_key_file()) as node:
         await call(approvals.start_approval, node.address)
+
+
+async def signals(url, **settings):
+    async with node_on(url, **settings) as node:
+        await call(keyed_parcels.begin, node.address)
+
+
+async def encrypted_signals(url):
+    await signals(url, AMENDS_ENCRYPTION_KEY_FILE=await create_key_file())
+
+
+async def schedules(url):
+    async with node_on(url) as node:
+        await call(scheduled_reports.begin, node.address)
+
+
+async def fairness(url):
+    async with node_on(url) as node:
+        await call(tenant_imports.begin, node.address)
 
 
 async def adk(url):
@@ -159,8 +185,8 @@ async def points(url):
 
 
 ON_EVERY_DATABASE = (tables, starts, django)
-ON_EVERY_LEDGER = (states, features, payloads, functions, encrypted, *ON_EVERY_DATABASE)
-ON_SQLITE = (*ON_EVERY_LEDGER, adk, langgraph, definition)
+ON_EVERY_LEDGER = (states, features, payloads, functions, encrypted, signals, schedules, fairness, *ON_EVERY_DATABASE)
+ON_SQLITE = (*ON_EVERY_LEDGER, encrypted_signals, adk, langgraph, definition)
 ON_POSTGRESQL = (*ON_EVERY_LEDGER, checkpoint, points)
 
 
