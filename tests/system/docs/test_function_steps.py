@@ -96,7 +96,7 @@ asyncio.run(server.serve())
 CLIENT = """
 import asyncio
 from dataclasses import dataclass
-from amends import Saga, SagaClient
+from amends import Retry, Saga, SagaClient
 from tour import book, tour
 
 @dataclass
@@ -104,7 +104,7 @@ class Stay:
     city: str
 
 once = Saga("once", input=Stay)
-once.step("book", book(once.input.city), at_most_once=True)
+once.step("book", book(once.input.city), retry=Retry(maximum_attempts=1))
 
 async def main():
     async with SagaClient("localhost:7070") as client:
