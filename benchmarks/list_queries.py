@@ -42,6 +42,7 @@ def singles(now: datetime, newest_order: str) -> dict[str, Query]:
         "label_of_some": Query(labels={"tenant": "t7"}),
         "label_of_few": Query(labels={"campaign": "spring"}),
         "label_of_one": Query(labels={"order": "o-4711"}),
+        "signal_key": Query(signal_key="TRK-1"),
         "label_of_none": Query(labels={"env": "test"}),
         "attention": Query(attention_required=True),
         "unproven": Query(unproven=True),

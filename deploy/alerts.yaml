@@ -274,7 +274,7 @@ groups:
           severity: ticket
         annotations:
           summary: "a signal has been kept for {{ $value | humanizeDuration }}"
-          description: It was sent to a key and acknowledged, but no saga has stored it. It is erased after 30 days.
+          description: It was sent to a key and acknowledged, but no saga has stored it. It expires after 30 days or more.
           runbook: docs/guides/alerts.md#amendssignalunclaimed
 
       - alert: AmendsScheduleMissed

@@ -75,7 +75,7 @@ tests:
           - exp_labels: {severity: ticket, job: shop}
             exp_annotations:
               summary: a signal has been kept for 1h 1m 0s
-              description: It was sent to a key and acknowledged, but no saga has stored it. It is erased after 30 days.
+              description: It was sent to a key and acknowledged, but no saga has stored it. It expires after 30 days or more.
               runbook: docs/guides/alerts.md#amendssignalunclaimed
       - alertname: AmendsSignalUnclaimed
         eval_time: 45s

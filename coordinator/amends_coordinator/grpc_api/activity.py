@@ -1,10 +1,11 @@
 """Says in a few words what a listed saga is doing."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from amends._protocol.saga_functions import signal_of
+from amends._text.formats import shown_key
 from amends_coordinator.core.model.growing_saga import LAUNCH
-from amends_coordinator.core.model.ids import declared_name
+from amends_coordinator.core.model.ids import SagaId, StepName, declared_name
 from amends_coordinator.core.model.saga import Intent, Saga
 from amends_coordinator.core.model.states import RUNNING, Direction, IntentState, Outcome
 from amends_coordinator.core.retries.call_status import is_retried
@@ -12,7 +13,9 @@ from amends_coordinator.core.retries.call_status import is_retried
 _ROLES = {Direction.ACTION: "", Direction.COMPENSATION: "the compensation of ", Direction.LOOKUP: "the lookup of "}
 
 
-def activity(saga: Saga, open_intents: Sequence[Intent]) -> str:
+def activity(
+    saga: Saga, open_intents: Sequence[Intent], keys: Mapping[tuple[SagaId, StepName], str] = frozendict()
+) -> str:
     """Return `Saga.activity`. The first item of a fan-out stands for the others."""
     subjects_by_verb: dict[str, list[str]] = {}
     described: set[str] = set()
@@ -24,6 +27,8 @@ def activity(saga: Saga, open_intents: Sequence[Intent]) -> str:
 
         described.add(step)
         subject = _ROLES[intent.direction] + (signal_of(step) or step)
+        if key := keys.get((saga.id, intent.step)):
+            subject += f" (key {shown_key(key)})"
         if verb == "retrying" and intent.step != LAUNCH:  # A launch also has an attempt for each healthy run.
             subject += f", attempt {intent.attempt}"
         subjects_by_verb.setdefault(verb, []).append(subject)

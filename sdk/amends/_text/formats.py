@@ -1,5 +1,6 @@
 """Formats times, durations, enum values and untrusted text for display."""
 
+import json
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -82,6 +83,11 @@ def cut(text: str, longest: int = LONGEST_TEXT) -> str:
     """Escape text and truncate it to `longest` characters."""
     line = escape(text[: longest + 1])
     return line if len(line) <= longest else line[: longest - 3] + "..."
+
+
+def shown_key(key: str) -> str:
+    """Return a signal's key as an operator can type it: as a JSON string if it has outer spaces or quotation marks."""
+    return key if key == key.strip().strip("\"'") else json.dumps(key)
 
 
 def cut_middle(text: str, longest: int, dots: str = "...") -> str:

@@ -69,7 +69,7 @@ class World:
 
         async def operation(*arguments, **options):
             result = await getattr(self.ledger, name)(*arguments, **options)
-            self._reads.append(result)
+            self._reads.append(frozendict(result) if isinstance(result, dict) else result)
             return result
 
         return operation
@@ -104,6 +104,7 @@ class World:
             actors,
             tuple(store.kept_signals.values()),
             frozenset(store.key_holders.items()),
+            frozenset(store.key_contenders),
         )
 
     def violations(self):
@@ -129,13 +130,17 @@ async def send(world):
 
 
 async def claim(saga_id, key, world):
-    await world.keys.claim(SimpleNamespace(id=saga_id, plan=SimpleNamespace(name="order")), "scan", key)
+    await world.keys.claim(SimpleNamespace(id=saga_id, plan=SimpleNamespace(name="order")), [("scan", key)])
     world.holders.add((key, saga_id))
 
 
 async def end_a(world):
     await world.ledger._writing()
     world.ended.add("a")
+
+
+async def end_other(world):
+    world.ended.add("c")
 
 
 async def redirect(world):
@@ -158,6 +163,8 @@ SCENARIOS = {
     "repeat against a claim": ((send,), (send, claim_a)),
     "redirect against a claim and an ending": ((send, claim_other), (redirect, claim_a, end_a)),
     "redirect against the claim of its target": ((send,), (redirect, claim_other)),
+    "sender against a second claim and an ending": ((claim_a,), (send, claim_b, end_a)),
+    "refused redirect against a claim": ((send, claim_other, end_other), (redirect, claim_a)),
     "discard against a claim and an ending": ((send,), (discard, claim_a, end_a)),
 }
 

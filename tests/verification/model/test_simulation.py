@@ -24,6 +24,7 @@ from tests.support.processes import CHECKOUT
 from tests.verification.model.simulation.__main__ import main
 from tests.verification.model.simulation.late_requests import simulate_late_requests
 from tests.verification.model.simulation.shared_limit import simulate_shared_limit
+from tests.verification.model.simulation.signal_keys import simulate_signal_keys
 from tests.verification.model.simulation.simulation import FAULTS, simulate
 from tests.verification.model.simulation.total_limit import simulate_total_limit
 
@@ -82,6 +83,14 @@ def test_rollback_that_keeps_an_effect_without_its_functions_word_is_found(monke
 
 @pytest.mark.slow
 @pytest.mark.invariant("S6")
+@pytest.mark.slow
+@pytest.mark.invariant("S3")
+def test_signal_that_overtakes_a_kept_one_is_found(monkeypatch):
+    monkeypatch.setattr(guards, "overtakes", lambda *_: False)
+    reports = (simulate_signal_keys(seed) for seed in range(40))
+    assert any("overtook" in found for report in reports for found in report.violations)
+
+
 def test_charge_after_a_cancellation_is_found(monkeypatch):
     monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
     reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))

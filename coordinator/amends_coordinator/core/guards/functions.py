@@ -45,7 +45,12 @@ def is_suspended(saga: Saga, launch: Intent | None) -> bool:
 
 
 def has_lost_signal(state: FunctionState, intents: Iterable[Intent]) -> bool:
-    """Whether a function that has ended leaves a signal unused, although its sender counts on it (S3)."""
+    """Whether a function that has ended leaves a signal unused, although its sender counts on it (S3).
+
+    If it could not claim a key, the signals that were meant for it have gone to the key's holder.
+    """
+    if state.lacks_key:
+        return True
     for intent in intents:
         if intent.is_acknowledged and signal_of(intent.step):
             if intent.state is not IntentState.SUCCEEDED or intent.step in state.refused_signals + state.unseen_waits:
@@ -53,6 +58,15 @@ def has_lost_signal(state: FunctionState, intents: Iterable[Intent]) -> bool:
         elif intent.is_refusable and intent.step in state.unseen_waits:  # Its sender has learnt that a wait took it.
             return True
     return False
+
+
+def overtakes(later: Intent, earlier: Intent) -> bool:
+    """Whether a wait takes a signal before one that was queued ahead of it (S3).
+
+    The queue orders most signals, because their times may come from the clocks of different nodes. But "withdrawn" may
+    be kept for its key while "approved" is sent by saga id and queued. Without this rule, the order would ship.
+    """
+    return later.was_kept and later.arrival_order < earlier.arrival_order
 
 
 def has_listed_waits(saga: Saga, state: FunctionState, launch: Intent | None) -> bool:

@@ -9,8 +9,12 @@ import json
 from collections.abc import Awaitable, Callable
 
 from amends_coordinator.core.model.ids import Instant
+from amends_coordinator.core.model.states import RUNNING
+from amends_coordinator.definitions.catalog import Catalog
 from amends_coordinator.engine.execution.context import ExecutionContext
 from amends_coordinator.ports.ledger import AuditEntry, LedgerUnavailableError, NodeFencedError
+from amends_coordinator.ports.ledger.filters import SagaFilter, Span
+from amends_coordinator.ports.ledger.signal_keys import KeptSignal
 
 PURGE_BATCH_SIZE = 100
 """The commit dominates a batch's cost, so smaller batches would delay running sagas as long and more often."""
@@ -25,14 +29,15 @@ PAUSE_PER_WORK = 4.0
 LONGEST_INTERVAL_S = 60.0
 
 KEPT_SIGNAL_US = 30 * 86_400_000_000
-"""How long a signal is kept for a saga to claim its key, or for an operator."""
+"""The shortest time for which a signal is kept for a saga to claim its key, or for an operator."""
 
 
 class Retention:
     """One node's retention."""
 
-    def __init__(self, context: ExecutionContext) -> None:
+    def __init__(self, context: ExecutionContext, catalog: Catalog) -> None:
         self._context = context
+        self._catalog = catalog
         self._keep_us = round(context.settings.retention_s * 1e6)
         self._delete_after_us = round(context.settings.delete_after_s * 1e6)
         # Purging late by a tenth of the retention period is acceptable.
@@ -49,13 +54,13 @@ class Retention:
             await self._repeat(self._purge_and_expire)
 
     async def _purge_and_expire(self) -> float:
-        """Purge one batch, erase one kept signal, and return the delay before the next turn, in seconds.
+        """Purge one batch, erase some kept signals, and return the delay before the next turn, in seconds.
 
         Both share one loop, because a rehearsal skips a long wait only while the purge holds that loop back.
         """
         began_s = self._context.clock.elapsed_s()
         has_purged = await self._purge_batch(began_s)
-        has_erased = await self._expire_kept_signal()
+        has_erased = await self._expire_kept_signals()
         return self._pause_s(began_s) if has_purged or has_erased else self._interval_s
 
     async def _repeat(self, work: Callable[[], Awaitable[float]]) -> None:
@@ -112,15 +117,41 @@ class Retention:
             self._context.telemetry.sagas_deleted(unreported)
         return self._interval_s
 
-    async def _expire_kept_signal(self) -> bool:
-        """Erase the oldest kept signal if it has expired, and return whether it had."""
+    async def _expire_kept_signals(self) -> bool:
+        """Erase the oldest kept signal of each definition if it has expired, and return whether any had."""
         ledger = self._context.ledger
         oldest = await ledger.list_kept_signals(limit=1)
-        has_expired = oldest and oldest[0].created_time < self._cutoff(KEPT_SIGNAL_US)
-        if not has_expired or await ledger.list_holds(after_restore_only=True):
+        may_have_expired = oldest and oldest[0].created_time < self._cutoff(KEPT_SIGNAL_US)
+        if not may_have_expired or await ledger.list_holds(after_restore_only=True):
             return False
 
-        kept = oldest[0]
+        has_erased = False
+        for name in await ledger.kept_definitions():
+            for kept in await ledger.list_kept_signals(limit=1, definition_name=name):
+                if await self._has_expired(kept):
+                    await self._erase(kept)
+                    has_erased = True
+        return has_erased
+
+    async def _has_expired(self, kept: KeptSignal) -> bool:
+        """Whether a signal is older than its definition's timeout too, and the sagas from that time have ended.
+
+        A saga can outlive the default version's timeout, because it has another version or is past its pivot.
+        """
+        ledger = self._context.ledger
+        default = await ledger.get_definition(kept.definition_name, None)
+        keep_us = max(KEPT_SIGNAL_US, self._catalog.plan(default).timeout_us if default else 0)
+        if kept.created_time >= self._cutoff(keep_us):
+            return False
+
+        started = Span(latest=Instant(kept.created_time + keep_us))
+        running = SagaFilter(states=frozenset({RUNNING}), definition_name=kept.definition_name, created=started)
+        page = await ledger.list_sagas(running, limit=1, before=None)
+        while page.next and not page.sagas:
+            page = await ledger.list_sagas(running, limit=1, before=page.next)
+        return not page.sagas
+
+    async def _erase(self, kept: KeptSignal) -> None:
         audit = AuditEntry(
             id=f"{kept.id}/{kept.created_time}",
             saga_id=None,
@@ -128,12 +159,11 @@ class Retention:
             verb="ExpireKeptSignal",
             actor=f"node:{self._context.node}",
             claimed_actor="",
-            reason=f"no saga of {kept.definition_name} has stored it within 30 days",
+            reason=f"no saga of {kept.definition_name} has stored it in time",
             details=json.dumps({"kept_signal_id": kept.id}),
             created_time=self._context.clock.now(),
         )
-        await ledger.replace_kept_signal(kept, None, audit)
-        return True
+        await self._context.ledger.replace_kept_signal(kept, None, audit)
 
     def _cutoff(self, age_us: int) -> Instant:
         """Retention is irreversible, so a forward clock step is followed gradually, at twice the speed of real time."""

@@ -1,12 +1,14 @@
 """The methods of `amends.v1.OperatorService` that list, redirect and discard kept signals."""
 
+import json
+import math
 from dataclasses import replace
 
 from msgspec import structs
 
 from amends.v1 import operator_service_pb2 as pb
 from amends_coordinator.auth.audit import audit_entry
-from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.ids import Instant, SagaId
 from amends_coordinator.grpc_api.contexts import Context
 from amends_coordinator.grpc_api.dependencies import ApiDependencies
 from amends_coordinator.grpc_api.errors import require_saga
@@ -19,6 +21,7 @@ from amends_coordinator.grpc_api.keyed_signals import (
 )
 from amends_coordinator.grpc_api.mapping import write_any
 from amends_coordinator.grpc_api.response_size import fitting_page
+from amends_coordinator.grpc_api.servicers.listing import DefinitionIndex
 from amends_coordinator.grpc_api.servicers.operator_service import OperatorService, command_actor
 from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError, page_token
 from amends_coordinator.ports.engine import SagaBusyError
@@ -34,16 +37,17 @@ class KeptSignalService(OperatorService):
     def __init__(self, dependencies: ApiDependencies, keys: KeyedSignals) -> None:
         super().__init__(dependencies)
         self._keys = keys
+        self._index = DefinitionIndex(ledger=self._ledger, registry=dependencies.registry)
 
     async def ListKeptSignals(self, request: pb.ListKeptSignalsRequest, _: Context) -> pb.ListKeptSignalsResponse:
         checks = Checks()
         size = checks.page_size("page_size", request.page_size)
         after = checks.text_page_token("page_token", request.page_token)
-        name = checks.without_nul("definition_name", request.definition_name)
+        checks.without_nul("definition_name", request.definition_name)
+        checks.free_text("key", request.key, limit_bytes=KEY_LIMIT_BYTES)
         checks.raise_if_any()
 
-        equal = {"definition_name": name} if name else {}
-        found = await self._ledger.list_kept_signals(limit=size + 1, after=after, **equal)
+        found = await self._matching(request, size + 1, after)
         response = pb.ListKeptSignalsResponse(
             kept_signals=fitting_page([await self._message(kept) for kept in found[:size]])
         )
@@ -51,6 +55,25 @@ class KeptSignalService(OperatorService):
             last = found[len(response.kept_signals) - 1]
             response.next_page_token = page_token((last.created_time, last.id))
         return response
+
+    async def _matching(
+        self, request: pb.ListKeptSignalsRequest, count: int, after: tuple[Instant, str] | None
+    ) -> list[KeptSignal]:
+        """Return `count` signals or more, unless fewer match. A signal's name is encrypted, so it is compared here."""
+        equal = {"definition_name": request.definition_name} if request.definition_name else {}
+        digests = await self._index.key_digests(request.key, request.definition_name)
+        latest_time = (
+            request.latest_create_time.ToMicroseconds() if request.HasField("latest_create_time") else math.inf
+        )
+
+        found: list[KeptSignal] = []
+        while True:
+            batch = await self._ledger.list_kept_signals(limit=count, after=after, key_digests=digests, **equal)
+            in_time = [kept for kept in batch if kept.created_time <= latest_time]
+            found += (kept for kept in in_time if request.step in ("", parse_content(kept)[0].step))
+            if len(found) >= count or len(in_time) < count:
+                return found
+            after = (batch[-1].created_time, batch[-1].id)
 
     async def RedirectKeptSignal(
         self, request: pb.RedirectKeptSignalRequest, context: Context
@@ -72,6 +95,7 @@ class KeptSignalService(OperatorService):
             require_saga(saga_id, await self._ledger.load_steps(saga_id, ()))
 
         sent, origin = parse_content(kept)
+        audit = replace(audit, secret_details=json.dumps({"from_key": sent.key, "to_key": request.key}))
         sent.saga_id = saga_id
         sent.key = request.key or sent.key
         digest = digest_of(kept.definition_name, sent.step, sent.key)
@@ -79,9 +103,20 @@ class KeptSignalService(OperatorService):
         moved = kept._replace(key_digest=digest, content=content, holder_id=saga_id, refusal="")
         await self._replace(kept, moved, audit)
 
-        await self._keys.drain(digest)
+        holder = await self._keys.drain(digest)
         left = await self._settled(kept.id)
-        return pb.RedirectKeptSignalResponse(redirected=True, kept_signal=left and await self._message(left))
+        if left is None:
+            return pb.RedirectKeptSignalResponse(redirected=True, saga_id=holder if request.key else None)
+        if left.refusal:
+            await self._restore(kept, left, audit)
+        return pb.RedirectKeptSignalResponse(redirected=True, kept_signal=await self._message(left))
+
+    async def _restore(self, original: KeptSignal, refused: KeptSignal, redirect: AuditEntry) -> None:
+        """Take a refused redirect back, so that the saga which claims the original key still gets the signal."""
+        details = json.dumps({"kept_signal_id": original.id, "refused_by": refused.holder_id, "why": refused.refusal})
+        audit = replace(redirect, id=f"{redirect.id}-1", verb="RestoreKeptSignal", details=details, secret_details="")
+        await self._ledger.replace_kept_signal(refused, original, replace(audit, created_time=self._clock.now()))
+        await self._keys.drain(original.key_digest)  # That saga may have claimed it meanwhile.
 
     async def DiscardKeptSignal(
         self, request: pb.DiscardKeptSignalRequest, context: Context
@@ -93,7 +128,7 @@ class KeptSignalService(OperatorService):
         return pb.DiscardKeptSignalResponse(discarded=kept is not None)
 
     def _audit(self, verb: str, checks: Checks, request: _Command, context: Context, **details: str) -> AuditEntry:
-        """Finish the checks of a command, and return its audit entry. The entry has neither the key nor the payload."""
+        """Finish the checks of a command, and return its audit entry. The entry has no payload."""
         signal_id = checks.without_nul("kept_signal_id", request.kept_signal_id)
         actor = command_actor(checks, request, context)
         checks.raise_if_any()

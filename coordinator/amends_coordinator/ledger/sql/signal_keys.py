@@ -1,21 +1,48 @@
 """Statements for `SignalKeyStore`. Each uses an index, so the number of stored keys does not matter."""
 
+from collections.abc import Collection
+from contextlib import suppress
+
 from sqlalchemy import Connection, RowMapping, delete, func, select, tuple_, update
 
-from amends_coordinator.core.model.ids import Instant, SagaId
+from amends_coordinator.core.model.ids import Instant, SagaId, StepName
 from amends_coordinator.ledger.sql import schema
 from amends_coordinator.ledger.sql.dialect import SqlDialect
 from amends_coordinator.ledger.sql.encryption import DecryptionError, keyring_of
 from amends_coordinator.ledger.sql.write.commands import is_audited, record_audit
 from amends_coordinator.ports.ledger import AuditEntry
-from amends_coordinator.ports.ledger.signal_keys import KEPT_PER_DEFINITION, KEPT_PER_KEY, KeptSignal
+from amends_coordinator.ports.ledger.signal_keys import CLOCK_SKEW_US, KEPT_PER_DEFINITION, KEPT_PER_KEY, KeptSignal
 
 _KEPT = schema.kept_signal
-_ORDER = (_KEPT.c.created_time, _KEPT.c.id)
 
 
-def claim(connection: Connection, dialect: SqlDialect, digest: str, saga_id: SagaId) -> None:
-    connection.execute(dialect.insert_new(schema.signal_key), {"digest": digest, "saga_id": saga_id})
+def claim(connection: Connection, dialect: SqlDialect, digests: Collection[str], saga_id: SagaId) -> dict[str, SagaId]:
+    others: dict[str, SagaId] = {}
+    for digest in sorted(digests):  # In another order, two sagas could each lock a key that the other needs next.
+        row = {"digest": digest, "saga_id": saga_id}
+        connection.execute(dialect.insert_new(schema.signal_key), row)
+        if (other := holder(connection, digest)) and other != saga_id:
+            connection.execute(dialect.insert_new(schema.key_contender), row)
+            others[digest] = other
+    return others
+
+
+def has_contender(connection: Connection, digest: str) -> bool:
+    return connection.execute(select(schema.key_contender).filter_by(digest=digest).limit(1)).first() is not None
+
+
+def wait_keys(connection: Connection, waits: Collection[tuple[SagaId, StepName]]) -> dict[tuple[SagaId, StepName], str]:
+    steps = schema.saga_step
+    of_sagas = steps.c.saga_id.in_({saga_id for saga_id, _ in waits})
+    query = select(*steps.c["saga_id", "step", "request"]).where(
+        of_sagas, steps.c.step.in_({name for _, name in waits})
+    )
+
+    keys: dict[tuple[SagaId, StepName], str] = {}
+    for row in connection.execute(query).mappings():
+        with suppress(ValueError):  # One damaged row must not fail a list of sagas.
+            keys[row["saga_id"], row["step"]] = keyring_of(connection).decrypt_row(steps, row)["request"].decode()
+    return keys
 
 
 def holder(connection: Connection, digest: str) -> SagaId | None:
@@ -26,17 +53,41 @@ def holder(connection: Connection, digest: str) -> SagaId | None:
 def keep(connection: Connection, dialect: SqlDialect, signal: KeptSignal) -> KeptSignal | None:
     times = connection.scalars(select(_KEPT.c.created_time).filter_by(key_digest=signal.key_digest))
     next_times = [time + 1 for time in times]
-    of_definition = select(func.count()).select_from(_KEPT).filter_by(definition_name=signal.definition_name)
-    if len(next_times) < KEPT_PER_KEY and connection.execute(of_definition).scalar_one() < KEPT_PER_DEFINITION:
+    is_slightly_later = _KEPT.c.created_time.between(signal.created_time + 1, signal.created_time + CLOCK_SKEW_US - 1)
+    of_definition = select(func.count(), func.max(_KEPT.c.created_time).filter(is_slightly_later))
+    count, latest_time = connection.execute(
+        of_definition.where(_KEPT.c.definition_name == signal.definition_name)
+    ).one()
+
+    if len(next_times) < KEPT_PER_KEY and count < KEPT_PER_DEFINITION:
+        if latest_time is not None:
+            next_times.append(latest_time + 1)
         row = signal._replace(created_time=max([signal.created_time, *next_times]))._asdict()
         connection.execute(dialect.insert_new(_KEPT), dialect.keyring.encrypt_row(_KEPT, row))
     return next(iter(page(connection, 1, None, id=signal.id)), None)
 
 
-def page(connection: Connection, /, limit: int, after: tuple[Instant, str] | None, **equal: str) -> list[KeptSignal]:
-    query = select(*_KEPT.c[KeptSignal._fields]).filter_by(**equal).order_by(*_ORDER).limit(limit)
+def definitions(connection: Connection) -> list[str]:
+    return sorted(connection.scalars(select(_KEPT.c.definition_name).distinct()))
+
+
+def page(
+    connection: Connection,
+    limit: int,
+    after: tuple[Instant, str] | None,
+    key_digests: Collection[str] | None = None,
+    /,
+    **equal: str,
+) -> list[KeptSignal]:
+    matching = select(*_KEPT.c[KeptSignal._fields]).filter_by(**equal)
+    if key_digests is not None:
+        # The offset stops the planner from reading all signals in their order until it meets one of these keys.
+        matching = matching.where(_KEPT.c.key_digest.in_(key_digests)).offset(0)
+
+    rows = matching.subquery().c
+    query = select(*rows).order_by(rows.created_time, rows.id).limit(limit)
     if after:
-        query = query.where(tuple_(*_ORDER) > after)
+        query = query.where(tuple_(rows.created_time, rows.id) > after)
     return [_decrypted(connection, row) for row in connection.execute(query).mappings()]
 
 

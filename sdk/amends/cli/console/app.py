@@ -67,6 +67,7 @@ COMMANDS: dict[str, Page] = {
     "/jobs/{id}/stop": dead_letters.stop_job,
     "/signals/redirect": kept_signals.redirect,
     "/signals/discard": kept_signals.discard,
+    "/signals/discard-matching": kept_signals.discard_matching,
     "/schedules/run": schedules.run,
     "/holds/new": holds.create,
     "/holds/release": holds.release,

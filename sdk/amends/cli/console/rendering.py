@@ -9,7 +9,17 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from amends._client.polls import is_polling
 from amends._payloads.any_json import UNPRINTABLE
-from amends._text.formats import cut_middle, duration, enum_word, escape, instant, micros, some_of, time_since
+from amends._text.formats import (
+    cut_middle,
+    duration,
+    enum_word,
+    escape,
+    instant,
+    micros,
+    shown_key,
+    some_of,
+    time_since,
+)
 from amends._warnings.repair import pivot_advice
 from amends.cli.operator.diagnosis import assumptions
 from amends.cli.operator.failing import call_title
@@ -110,6 +120,7 @@ def environment() -> Environment:
         "rerun_label": rerun_label,
         "role_of": role_of,
         "row_id": row_id,
+        "shown_key": shown_key,
         "some_of": some_of,
         "state_note": state_note,
         "step_label": step_label,

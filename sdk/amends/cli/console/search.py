@@ -1,13 +1,21 @@
 """Searches for sagas and audit entries. The coordinator bounds the work of a request, so a search may take several."""
 
+from contextlib import suppress
 from copy import copy
 from urllib.parse import urlencode
 
 from amends._protocol.metadata import SAGA_ID
-from amends._text.formats import cut
+from amends._text.formats import cut, shown_key
 from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import CommandError
-from amends.v1.operator_service_pb2 import AuditEntry, ListAuditEntriesRequest, ListAuditEntriesResponse
+from amends.cli.operator.filters import read_key
+from amends.errors import InvalidRequestError, SagaNotFoundError
+from amends.v1.operator_service_pb2 import (
+    AuditEntry,
+    ListAuditEntriesRequest,
+    ListAuditEntriesResponse,
+    ListKeptSignalsRequest,
+)
 from amends.v1.saga_service_pb2 import ListSagasRequest, ListSagasResponse
 
 MAX_REQUESTS = 16
@@ -16,8 +24,31 @@ AUDIT_SCAN_SIZE = 500
 """How many audit entries one request of a search reads."""
 
 
+async def key_path(api: Connection, text: str) -> str:
+    """Return the page of the sagas or the kept signals that have this text as their key, or "" if there are none."""
+    try:
+        key = read_key(text)
+        sagas = (await api.call(api.sagas.ListSagas, ListSagasRequest(signal_key=key, page_size=2))).sagas
+    except CommandError, InvalidRequestError:  # No key can have this text.
+        return ""
+
+    query = urlencode({"key": shown_key(key)})
+    if sagas:
+        path = f"/sagas/{sagas[0].saga_id}" if len(sagas) == 1 else f"/sagas?{query}"
+    elif (await api.call(api.operator.ListKeptSignals, ListKeptSignalsRequest(key=key, page_size=1))).kept_signals:
+        path = f"/signals?{query}"
+    else:
+        return ""
+
+    # A saga must stay reachable by its id, even if other sagas use that text as their key.
+    with suppress(SagaNotFoundError, InvalidRequestError):
+        if all(saga.saga_id != key for saga in sagas):
+            path = f"/sagas/{(await api.get(key, is_basic=True)).saga_id}"
+    return path
+
+
 def search_path(text: str) -> str:
-    """Return the page for the text of the search box."""
+    """Return the page for a text of the search box that is no key."""
     parts = text.split("/")
     if "=" in parts[0]:
         return f"/sagas?{urlencode({'label': text})}"

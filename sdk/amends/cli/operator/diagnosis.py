@@ -36,7 +36,8 @@ _BY_ERROR = {
 """How the SDK's and the coordinator's own errors begin."""
 
 _SIGNAL_LOST = (
-    "A sender was told that its signal was accepted, but the function ended without taking it. Check what the unused"
+    "A sender was told that its signal was accepted, but the function ended without taking it. Or another saga held"
+    " the key with which it tried to wait, so its signal may be in that saga or in `amends signal list`. Check what the"
     " signal asked for, such as a payment to refund."
 )
 _UNRECORDED = (

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from amends._client.filters import SAGA_FILTERS, Kind, option_name, states_named
 from amends._protocol.saga_functions import LAUNCH_STEP
@@ -52,17 +53,31 @@ def _set_filter(request: ListSagasRequest, name: str, value: Any, now: datetime)
         request.labels.update({key: _read_value(text) for key, text in read_labels(value).items()})
     elif name == "lock":
         request.lock_name, request.lock_value = _read_lock(value)
+    elif name == "key":
+        request.signal_key = read_key(value)
     elif name == "parent" and not clean(value):
         raise UsageError("Invalid --parent: the id is empty.")
     elif kind is Kind.TIME:
-        time = getattr(request, field)
-        time.FromDatetime(read_instant(option, value, now))
-        if name.endswith("until") and _WHOLE_SECOND.search(value):
-            time.nanos = 999_999_000  # Times are printed without their fraction.
+        set_time(getattr(request, field), option, value, now)
     elif kind is Kind.DURATION:
         getattr(request, field).FromTimedelta(read_duration(option, value))
     else:
         setattr(request, field, value if kind is Kind.FLAG else clean(value))
+
+
+def set_time(time: Timestamp, option: str, text: str, now: datetime) -> None:
+    """Parse the value of an option such as --since or --until into a request's field."""
+    time.FromDatetime(read_instant(option, text, now))
+    if option.endswith("until") and _WHOLE_SECOND.search(text):
+        time.nanos = 999_999_000  # Times are printed without their fraction.
+
+
+def read_key(text: str) -> str:
+    """Return a signal's key without the spaces that a paste adds. A JSON string keeps them, as in `shown_key`."""
+    key = _read_filter(text)
+    if not key:
+        raise UsageError("Invalid --key: the key is empty.")
+    return key
 
 
 def _read_lock(text: str) -> tuple[str, str]:

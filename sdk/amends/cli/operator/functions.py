@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from amends._protocol.saga_functions import REPLY_INFIX, WITHDRAWN, signal_of
-from amends._text.formats import cut, instant, some_of
+from amends._text.formats import cut, escape, instant, shown_key, some_of
 from amends.cli.operator.labels import is_launch, is_reply, is_sleep, role_of, with_plain_integers
 from amends.v1.operator_service_pb2 import AuditEntry
 from amends.v1.saga_pb2 import DIRECTION_COMPENSATION, DIRECTION_LOOKUP, Intent, Saga
@@ -92,8 +92,12 @@ def _awaited(intent: Intent) -> str:
     if intent.child_saga_id:
         return f"the child saga {intent.child_saga_id}"
     if signal := signal_of(intent.step):
-        return f"the signal {signal}"
+        return f"the signal {signal} ({_key_note(intent)})" if intent.key else f"the signal {signal}"
     return f"the {'sleep' if is_sleep(intent) else 'step'} {intent.step}"
+
+
+def _key_note(intent: Intent) -> str:
+    return f"key {escape(shown_key(intent.key))}"
 
 
 class SignalNote(NamedTuple):
@@ -115,7 +119,9 @@ def signal_notes(saga: Saga, details: Details) -> dict[str, SignalNote]:
         if not (signal := signal_of(intent.step)):
             continue
 
-        parts = [f"event {cut(intent.event_id)}"] if intent.event_id else []
+        parts = [_key_note(intent)] if intent.key else []
+        if intent.event_id:
+            parts.append(f"event {cut(intent.event_id)}")
         if intent.step in values:
             parts.append(f"value {cut(values[intent.step])}")
         if (reply_step := reply_steps.get(intent.step, "")) in values:

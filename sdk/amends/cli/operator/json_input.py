@@ -38,7 +38,9 @@ def load_json(data: str | bytes, source: str) -> Json:
     except UnicodeDecodeError as error:
         raise CommandError(f"{source} is not UTF-8 text (byte {error.start}). Save it as UTF-8.") from error
     except ValueError as error:
-        raise CommandError(f"{source} is not valid JSON: {error}") from error
+        is_bare_text = isinstance(error, json.JSONDecodeError) and error.pos == 0 and error.doc[:1].isalpha()
+        advice = '. Text needs double quotation marks, as in "some text".' if is_bare_text else ""
+        raise CommandError(f"{source} is not valid JSON: {error}{advice}") from error
     except RecursionError as error:
         raise CommandError(f"{source} is nested too deeply: {DEPTH_LIMIT}.") from error
 

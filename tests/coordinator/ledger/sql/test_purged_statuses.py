@@ -40,12 +40,15 @@ async def test_migration_erases_only_the_status_of_purged_sagas(database, reques
     with engine.begin() as connection:
         for saga_id, (purged, session) in rows.items():
             connection.execute(update(saga).where(saga.c.id == saga_id).values(purged=purged, client_session=session))
+        connection.exec_driver_sql("CREATE INDEX ix_saga_retention ON saga (ended_time)")
         connection.exec_driver_sql("DROP INDEX ix_saga_purgeable")
         connection.exec_driver_sql("DROP INDEX ix_saga_needs_check")
         connection.exec_driver_sql("ALTER TABLE saga DROP COLUMN signal_lost")
         connection.exec_driver_sql("ALTER TABLE saga DROP COLUMN kept_for_ancestor")
         connection.exec_driver_sql("ALTER TABLE amends_compatibility DROP COLUMN has_named_keys")
         connection.exec_driver_sql("ALTER TABLE amends_compatibility DROP COLUMN deleted_before")
+        connection.exec_driver_sql("ALTER TABLE audit_entry DROP COLUMN secret_details")
+        connection.exec_driver_sql("DROP TABLE amends_key_contender")
         connection.exec_driver_sql("DROP TABLE amends_signal_key")
         connection.exec_driver_sql("DROP TABLE amends_kept_signal")
         connection.exec_driver_sql("UPDATE amends_version SET version_num = '0025'")

@@ -54,7 +54,7 @@ POSTGRESQL_READS = """
     SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
     WHERE coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = oid), oid)
         IN ('saga'::regclass, 'amends_lock'::regclass, 'node'::regclass,
-            'amends_signal_key'::regclass, 'amends_kept_signal'::regclass)
+            'amends_signal_key'::regclass, 'amends_key_contender'::regclass, 'amends_kept_signal'::regclass)
 """
 
 
@@ -345,9 +345,10 @@ async def test_multi_row_updates_never_scan_after_an_early_analyze(tmp_path, ana
 def test_other_keys_do_not_slow_a_send_or_a_claim(dialect):
     def send_and_claim(connection):
         kept = signal_keys.keep(connection, dialect, KeptSignal("new", "order", "new", b"content", NOW))
-        signal_keys.claim(connection, dialect, "new", "original")
+        signal_keys.claim(connection, dialect, ["new"], "original")
         assert signal_keys.holder(connection, "new") == "original"
-        assert signal_keys.page(connection, 1, None, key_digest="new", refusal="") == [kept]
+        assert signal_keys.page(connection, 1, None, ["new", "other"], refusal="") == [kept]
+        assert not signal_keys.has_contender(connection, "new")
         assert signal_keys.replace(connection, kept, None, None)
 
     costs = []
@@ -355,7 +356,7 @@ def test_other_keys_do_not_slow_a_send_or_a_claim(dialect):
         with connected(dialect.writer_engine()) as connection:
             dialect.begin_write(connection)
             for name in map(str, numbers):
-                signal_keys.claim(connection, dialect, name, "original")
+                signal_keys.claim(connection, dialect, [name], "original")
                 signal_keys.keep(connection, dialect, KeptSignal(name, "other", name, b"content", NOW))
             dialect.commit(connection)
         costs.append(cost(dialect, send_and_claim, is_read=False))

@@ -230,4 +230,4 @@ def test_audit_entries_survive_the_copy_of_their_table(tmp_path: Path) -> None:
     engine.dispose()
     (before,) = query(path, "SELECT * FROM audit_entry")
     upgrade(f"sqlite:///{path}")
-    assert query(path, "SELECT * FROM audit_entry") == [before]
+    assert query(path, "SELECT * FROM audit_entry") == [(*before, "")]  # with an empty `secret_details`

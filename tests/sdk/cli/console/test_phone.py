@@ -65,6 +65,7 @@ FORMS = {
     "/dead-letters/resolve": "/dead-letters/resolve",
     "/signals/redirect": "/signals/redirect?id={kept_id}",
     "/signals/discard": "/signals/discard?id={kept_id}",
+    "/signals/discard-matching": "/signals/discard-matching?until=now",
     "/schedules/run": "/schedules/run?name=stocktake",
     "/holds/new": "/holds/new",
     "/holds/release": "/holds/release?scope=DEFINITION&target=returns",

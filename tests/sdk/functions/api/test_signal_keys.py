@@ -9,7 +9,7 @@ import pytest
 
 from amends import (
     Committed,
-    CoordinatorError,
+    CoordinatorUnavailableError,
     InvalidRequestError,
     Retry,
     RunningSaga,
@@ -27,7 +27,7 @@ from amends.v1.saga_service_pb2 import RegisterSagaDefinitionRequest, SignalSaga
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from amends_coordinator.ledger.memory.key_store import MemoryKeyStore
 from amends_coordinator.ports.ledger import LedgerUnavailableError
-from tests.sdk.functions.shop import MINUTE, Item, at
+from tests.sdk.functions.shop import MINUTE, Item, at, now_s
 from tests.support.api.refusals import refused
 from tests.support.virtual_time import on_virtual_time
 
@@ -157,6 +157,89 @@ async def test_second_saga_with_a_key_fails_and_names_the_holder(shop):
         assert "saga s already holds this key" in (await second.get()).dead_letters[0].last_error
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize("event_id", ["declined", "paid"], ids=["same id", "new id"])
+@on_virtual_time
+async def test_second_attempt_under_one_key_needs_a_check_and_its_signal_is_kept(shop, is_blocking, event_id):
+    async def awaiting(saga: RunningSaga, item: Item) -> str:
+        return (await saga.receive(refund, scan, key=item.name)).value
+
+    def blocking(saga: SyncRunningSaga, item: Item) -> str:
+        return saga.receive(refund, scan, key=item.name).value
+
+    refund = Signal("refund", str)
+    order = shop.saga(name="order", signals=[refund, scan])(blocking if is_blocking else awaiting)
+    async with shop.started(order) as first:
+        client = shop.rehearsal.client
+        await send(shop, order, "declined")
+        await shop.end(first)
+        second = await client.start(order, Item(), saga_id="second")
+        await at(60)
+
+        assert (await send(shop, order, "declined")).saga_id == "s"
+        for _ in range(2):
+            assert await send(shop, order, "paid", event_id=event_id) is None
+        await second.wait()
+
+        assert [saga.saga_id async for saga in client.list(unchecked=True)] == ["second"]
+        assert [saga.saga_id async for saga in client.list(key="tea")] == ["second", "s"]
+        (signal,) = await kept(shop)
+        assert (signal.event_id, signal.saga_id, signal.refusal_reason) == (event_id, "s", "SIGNAL_KEY_IN_USE")
+
+        third = await client.start(order, Item("tea/2"))
+        await redirect(shop, signal, key="tea/2")
+        assert await output(shop, third) == "paid"
+
+
+@on_virtual_time
+async def test_list_finds_the_sagas_of_a_key_and_shows_it_beside_the_wait(shop):
+    child = tracking(shop)
+
+    @shop.saga(signals=[scan])
+    async def parent(saga: RunningSaga, item: Item) -> str:
+        await saga.receive(scan, key=item.name, timeout=0 * MINUTE)
+        return await saga.pivot("child", child(item))
+
+    async with shop.started(parent):
+        client = shop.rehearsal.client
+        await client.start(child, Item("tea "), saga_id="padded")
+        await at(20)
+
+        async def found(**filters):
+            return {saga.saga_id: saga.activity async for saga in client.list(**filters)}
+
+        assert (await found(key="tea")).keys() == {"s", "s~child"}
+        assert await found(key="tea", definition="order") == {"s~child": "waiting for scan (key tea)"}
+        assert await found(key="tea ") == {"padded": 'waiting for scan (key "tea ")'}
+        assert await found(key=UUID(int=7)) == {}
+        for missing in ("", None):
+            with pytest.raises(InvalidRequestError, match="key"):
+                await found(key=missing)
+
+
+@on_virtual_time
+async def test_kept_signals_are_filtered_by_key_name_and_time(shop):
+    other = Signal("other", str)
+
+    @shop.saga(signals=[scan, other])
+    async def order(saga: RunningSaga, _item: Item) -> None:
+        await saga.receive(scan, other)
+
+    async with shop.started(order):
+        for number, (signal, key) in enumerate([(scan, "a"), (scan, "b"), (scan, "b"), (other, "a"), (other, "b")]):
+            await at(number)
+            await shop.rehearsal.client.signal(order, signal, "", key=key, event_id=str(number))
+
+        async def event_ids(**fields):
+            return "".join(signal.event_id for signal in await kept(shop, **fields))
+
+        assert await event_ids(key="a") == "03"
+        assert await event_ids(key="a", definition_name="other") == ""
+        assert await event_ids(step="other") == "34"
+        assert await event_ids(step="other", page_size=1) == "3"
+        assert await event_ids(latest_create_time=(await kept(shop))[1].create_time) == "01"
+
+
 @on_virtual_time
 async def test_child_claims_a_key_under_its_own_definition(shop):
     child = tracking(shop)
@@ -244,8 +327,9 @@ async def test_sender_is_refused_unless_its_signal_can_be_kept(shop):
         for number in range(100):
             await send(shop, order, str(number), key="full")
 
-        with pytest.raises(CoordinatorError) as full:
+        with pytest.raises(CoordinatorUnavailableError) as full:
             await send(shop, order, "one more", key="full")
+        assert now_s() == 0  # A webhook must not wait for room.
         with pytest.raises(SignalConflictError):
             await send(shop, order, "other", key="full", event_id="0")
         with pytest.raises(InvalidRequestError, match="65536 bytes"):
@@ -338,6 +422,26 @@ async def test_signal_that_a_saga_refuses_stays_listed_and_can_be_redirected_aga
         other = await shop.rehearsal.client.start(order, Item("coffee"))
         await redirect(shop, signal, key="coffee")
         assert await output(shop, other) == "a"
+
+
+@pytest.mark.parametrize("target", [{"key": "tea"}, {"saga_id": "s"}])
+@on_virtual_time
+async def test_refused_redirect_changes_nothing_and_the_audit_log_has_both_keys(shop, target):
+    order = tracking(shop)
+    async with shop.started(order) as handle:
+        await send(shop, order, "a", key="coffee")
+        await shop.end(handle)
+        (signal,) = await kept(shop)
+
+        await redirect(shop, signal, **target)
+
+        assert await kept(shop) == [signal]
+        assert await output(shop, await shop.rehearsal.client.start(order, Item("coffee"))) == "a"
+        log = (await operator(shop).ListAuditEntries(pb.ListAuditEntriesRequest())).audit_entries
+        details = {entry.verb: json.loads(entry.details_json) for entry in log}
+        assert details["RedirectKeptSignal"]["from_key"] == "coffee"
+        assert details["RedirectKeptSignal"]["to_key"] == target.get("key", "")
+        assert details["RestoreKeptSignal"]["refused_by"] == "s"
 
 
 @on_virtual_time

@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
 from datetime import timedelta
+from time import time_ns
 
 import pytest
 from sqlalchemy import NullPool, create_engine, delete, select, update
@@ -28,6 +29,11 @@ scan = Signal("scan", str)
 @parcels.saga(timeout=timedelta(hours=1), signals=[scan])
 async def parcel(saga: RunningSaga, tracking: str) -> list[str]:
     return [(await saga.receive(scan, key=tracking)).value for _ in range(3)]
+
+
+@parcels.saga(timeout=timedelta(days=90), signals=[scan])
+async def freight(saga: RunningSaga, tracking: str) -> str:
+    return (await saga.receive(scan, key=tracking)).value
 
 
 class Site:
@@ -108,6 +114,57 @@ async def test_blocking_client_sends_a_signal_that_the_ledger_encrypts(site):
     assert "canary" not in dump()
     assert await site.run("canary") == ["canary-a", "canary-b", "canary-c"]
     assert "canary" not in dump()
+
+
+async def test_key_is_found_listed_and_audited_although_the_ledger_encrypts_it(site):
+    def find():
+        with SyncSagaClient(site.last.address) as client:
+            return {saga.saga_id: saga.activity for saga in client.list(key="canary")}
+
+    await site.send("canary-typo", "a")
+    for saga_id in ("first", "second"):
+        async for saga in (await site.first.client.start(parcel("canary"), saga_id=saga_id)).watch():
+            if saga.suspended or saga.function_error:
+                break
+
+    found = await asyncio.to_thread(find)
+    assert list(found) == ["second", "first"]
+    assert found["first"] == "waiting for scan (key canary)"
+
+    (signal,) = await site.kept()
+    redirect = pb.RedirectKeptSignalRequest(kept_signal_id=signal.kept_signal_id, key="canary", reason="typo")
+    assert (await site.operator.RedirectKeptSignal(redirect)).saga_id == "first"
+    log = (await site.operator.ListAuditEntries(pb.ListAuditEntriesRequest())).audit_entries
+    assert any('"from_key": "canary-typo", "to_key": "canary"' in entry.details_json for entry in log)
+    assert "canary" not in str([site.execute(select(table)) for table in schema.metadata.sorted_tables])
+
+
+async def test_signal_outlives_30_days_within_its_timeout_and_while_an_older_saga_runs(site):
+    def backdate(table, row_id, days):
+        time = time_ns() // 1_000 - days * 86_400_000_000
+        site.execute(update(table).filter_by(id=row_id).values(created_time=time))
+
+    async def expire(signal, days):
+        backdate(schema.kept_signal, signal.kept_signal_id, days)
+        is_kept = select(schema.kept_signal).filter_by(id=signal.kept_signal_id)
+        await eventually(lambda: not site.execute(is_kept), what="the signal expires")
+
+    for key in "abc":
+        await site.last.client.signal(freight, scan, "depot", key=key, event_id="1")
+    await site.send("d", "depot")
+    slow, *probes, awaited = await site.kept()
+    handle = await site.first.client.start(parcel("other"), saga_id="old")
+    backdate(schema.saga, "old", 50)
+    backdate(schema.kept_signal, slow.kept_signal_id, 80)
+    backdate(schema.kept_signal, awaited.kept_signal_id, 40)
+
+    for probe in probes:  # Retention has looked at the other two in between.
+        await expire(probe, 91)
+    assert [signal.key for signal in await site.kept()] == ["a", "d"]
+
+    await handle.abort()
+    await expire(awaited, 40)
+    assert (await site.first.client.run(freight("a"))).output == "depot"
 
 
 async def test_damaged_signal_blocks_no_claim_and_stays_as_it_is(site):

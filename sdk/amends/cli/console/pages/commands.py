@@ -76,9 +76,13 @@ async def signal(visit: Visit) -> Response:
     fields = MessageToDict(empty, always_print_fields_with_no_presence=True)
     is_bare = payload_form(kind) == BOX  # The operator types `true`, and not the message that holds it.
     example = fields.get(BOX_KEY) if is_bare else fields
+    is_text = is_bare and example == ""
 
     async def apply(reason: str) -> None:
-        payload = pack_payload(definition, load_json(visit.form.get("payload", ""), "The payload"), signal=step)
+        typed = visit.form.get("payload", "").strip()
+        # A string needs no quotation marks. With them it is JSON, and so is `null`, which an optional string can be.
+        is_plain_text = is_text and typed not in ("", "null") and not typed.startswith(('"', "{"))
+        payload = pack_payload(definition, typed if is_plain_text else load_json(typed, "The payload"), signal=step)
         event_id = visit.form.get("event_id", "").strip()
         if is_bare and not event_id:
             raise CommandError("This signal needs an event id, which tells it from another with the same value.")
@@ -98,7 +102,14 @@ async def signal(visit: Visit) -> Response:
         if response.already_received:
             raise CommandError("The saga already had this signal, so nothing changed. The audit log has your reason.")
 
-    values = {"saga": saga, "kind": kind, "is_bare": is_bare, "answers": answers, "example": example}
+    values = {
+        "saga": saga,
+        "kind": kind,
+        "is_bare": is_bare,
+        "is_text": is_text,
+        "answers": answers,
+        "example": example,
+    }
     return await confirm(visit, "signal", apply, back=f"/sagas/{saga.saga_id}", **values)
 
 

@@ -22,7 +22,7 @@ from amends.cli.console.graph import layout
 from amends.cli.console.pages.holds import active_holds, covers
 from amends.cli.console.pages.registry import participant_facts
 from amends.cli.console.rollbacks import may_rerun_by_filter
-from amends.cli.console.search import find_sagas, search_path
+from amends.cli.console.search import find_sagas, key_path, search_path
 from amends.cli.console.visit import Visit
 from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import CommandError
@@ -51,7 +51,7 @@ async def saga_list(visit: Visit) -> Response:
     query = visit.query
     render = partial(visit.render, "sagas", filters=SAGA_FILTERS, flags=filter_names(Kind.FLAG))
     if text := clean(query.get("id", "")):
-        return visit.redirect(search_path(text))
+        return visit.redirect(await key_path(visit.api, query["id"]) or search_path(text))
     if not all(value for _, value in query.multi_items()):
         return visit.redirect(visit.url())  # drops the form's empty fields
 
