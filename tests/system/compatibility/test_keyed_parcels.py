@@ -7,10 +7,12 @@ import pytest
 from amends import SignalNotExpectedError
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.support.release import releases_since
+from tests.support.release import call_under, releases_since
+from tests.support.scenarios.coordinator import in_process_coordinator
 from tests.system.compatibility.keyed_parcels import (
     BOUND_S,
     address,
+    begin,
     carrier,
     delivered,
     letter,
@@ -19,11 +21,9 @@ from tests.system.compatibility.keyed_parcels import (
 )
 from tests.system.compatibility.workers import serving
 
-pytestmark = [
-    pytest.mark.compatibility,
-    pytest.mark.timeout(300),
-    pytest.mark.parametrize("release", releases_since("0.13.0")),
-]
+pytestmark = [pytest.mark.compatibility, pytest.mark.timeout(300)]
+
+each_release = pytest.mark.parametrize("release", releases_since("0.13.0"))
 
 
 async def kept_signals(node):
@@ -46,6 +46,7 @@ async def assert_keys_route_their_signals(node):
     assert not await kept_signals(node)
 
 
+@each_release
 async def test_held_keys_and_kept_signals_reach_their_sagas(release, ledger_url, restore, upgraded_node):
     restore(release, "signals", ledger_url)
 
@@ -53,6 +54,7 @@ async def test_held_keys_and_kept_signals_reach_their_sagas(release, ledger_url,
         await assert_keys_route_their_signals(node)
 
 
+@each_release
 async def test_keys_of_an_encrypted_ledger_reach_their_sagas(release, restore, upgraded_node):
     url = restore(release, "encrypted_signals")
 
@@ -64,6 +66,7 @@ async def test_keys_of_an_encrypted_ledger_reach_their_sagas(release, restore, u
         await assert_keys_route_their_signals(node)
 
 
+@each_release
 async def test_closed_signal_stays_closed_and_untaken_ones_are_lost(release, ledger_url, restore, upgraded_node):
     restore(release, "signals", ledger_url)
 
@@ -78,3 +81,11 @@ async def test_closed_signal_stays_closed_and_untaken_ones_are_lost(release, led
 
         assert {saga.saga_id async for saga in client.list() if saga.signal_lost} == {"lost", "untaken"}
         assert {saga.saga_id async for saga in client.list(unchecked=True)} == {"lost", "untaken"}
+
+
+async def test_worker_of_the_previous_release_claims_its_keys(previous_release, tmp_path):
+    async with in_process_coordinator(tmp_path) as node:
+        await call_under(previous_release, begin, node.address)
+
+        async with serving("carrier", node.address, carrier), asyncio.timeout(BOUND_S):
+            await assert_keys_route_their_signals(node)
