@@ -22,7 +22,6 @@ LEFT_OUT_TESTS = (
     "other_languages.py::test_planted_bugs_",
     "stack_demo.py::test_guide_quotes_",
     "vendor_libraries.py::test_guide_describes_",
-    "wallet.py::test_recipe_quotes_",
     # These check a warning, or the wording of an error.
     "test_suites.py::test_orm_call_on_the_event_loop_",
     "test_suites.py::test_pool_that_outlives_",
