@@ -56,7 +56,6 @@ EXEMPT = {
             "Step.is_optional",
             "Step.is_sleep",
             "Step.continues_on_timeout",
-            "Rejected.reason",
             "SagaClient.list",
             "SagaClient.watch",
             "Saga.method",
@@ -106,6 +105,7 @@ EXEMPT = {
         *(f"{rpc}(scope=SCOPE_SCHEDULE)" for rpc in ("PlaceHold", "ReleaseHold")),
         *(f"RunSchedule({field})" for field in ("name", "first", "last", "again_id", "reason", "claimed_actor")),
     ),
+    "it sends nothing to the coordinator, and the comparison with plain asyncio calls it": ("Rejected.dismiss",),
     "only the outbox relay calls it": ("SagaClient.start_stored",),
     "it acts on the participant's database alone, after an hour or more": ("barrier.purge",),
 }
