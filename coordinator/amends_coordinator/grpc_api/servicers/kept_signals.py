@@ -106,7 +106,7 @@ class KeptSignalService(OperatorService):
         holder = await self._keys.drain(digest)
         left = await self._settled(kept.id)
         if left is None:
-            return pb.RedirectKeptSignalResponse(redirected=True, saga_id=holder if request.key else None)
+            return pb.RedirectKeptSignalResponse(redirected=True, saga_id=holder if holder and request.key else "")
         if left.refusal:
             await self._restore(kept, left, audit)
         return pb.RedirectKeptSignalResponse(redirected=True, kept_signal=await self._message(left))

@@ -112,7 +112,7 @@ async def discard(  # noqa: PLR0913 - the options are given by name
         raise UsageError("Invalid filter: its value is empty.")
     filters = kept_filters(definition=definition, signal=signal, key=key, until=until)
 
-    request = DiscardKeptSignalRequest(kept_signal_id=signal_id, reason=reason, claimed_actor=login_name())
+    request = DiscardKeptSignalRequest(kept_signal_id=signal_id or "", reason=reason, claimed_actor=login_name())
     async with connect(coordinator) as api:
         if not given:
             await discard_signal(api, request)

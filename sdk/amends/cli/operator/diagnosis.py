@@ -37,7 +37,7 @@ _BY_ERROR = {
 
 _SIGNAL_LOST = (
     "A sender was told that its signal was accepted, but the function ended without taking it. Or another saga held"
-    " the key with which it tried to wait, so its signal may be in that saga or in `amends signal list`. Check what the"
+    " the key with which it tried to wait, so its signal may be in that saga or among the kept ones. Check what the"
     " signal asked for, such as a payment to refund."
 )
 _UNRECORDED = (

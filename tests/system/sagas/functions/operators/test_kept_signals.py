@@ -136,7 +136,7 @@ async def test_console_search_finds_a_saga_or_a_kept_signal_by_its_key(node, bro
     assert (await search("early")).url.path == "/signals"
     assert (await search("unknown")).status_code == 404
     for page in (await search(MARKUP), await browser.get("/sagas", params={"key": MARKUP})):
-        assert "key &lt;img src=x&gt;" in page.text
+        assert r"key &lt;img src=x&gt;[bold]\x1b[31m" in page.text
         assert "<img src=x" not in page.text
 
 
