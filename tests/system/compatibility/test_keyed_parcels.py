@@ -34,6 +34,7 @@ async def assert_keys_route_their_signals(node):
     """Each sender first repeats a signal that the release has stored, as it would after a lost reply."""
     client = node.client
     assert len(await kept_signals(node)) == 2
+    assert [saga.activity async for saga in client.list(key="TRK-held")] == ["waiting for scan (key TRK-held)"]
 
     await send_scans(client, "TRK-held", "Oslo", "Riga", "Lyon")
     assert await client.handle(parcel, "holder").result() == ["Oslo", "Riga", "Lyon"]
