@@ -49,15 +49,13 @@ def has_lost_signal(state: FunctionState, intents: Iterable[Intent]) -> bool:
 
     If it could not claim a key, the signals that were meant for it have gone to the key's holder.
     """
-    if state.lacks_key:
-        return True
     for intent in intents:
         if intent.is_acknowledged and signal_of(intent.step):
             if intent.state is not IntentState.SUCCEEDED or intent.step in state.refused_signals + state.unseen_waits:
                 return True
         elif intent.is_refusable and intent.step in state.unseen_waits:  # Its sender has learnt that a wait took it.
             return True
-    return False
+    return state.lacks_key
 
 
 def overtakes(later: Intent, earlier: Intent) -> bool:
