@@ -9,7 +9,7 @@ from opentelemetry import context
 from opentelemetry.context import Context
 from opentelemetry.trace import Span
 
-from amends._process.current_step import task_owner
+from amends._process.current_step import step_tasks
 from amends._text.inputs import parse_bool, variable
 
 type ExceptionDetails = bool | Literal["ledger"]
@@ -33,7 +33,7 @@ def untraced() -> Generator[None]:
 
     A task created in the block is no work of the caller, so a step that stops or refuses does not wait for it.
     """
-    with task_owner.set(None), _attached(_UNTRACED):
+    with step_tasks.set(None), _attached(_UNTRACED):
         yield
 
 

@@ -6,5 +6,5 @@ from typing import Any
 step_variable: ContextVar[Any] = ContextVar("amends_current_step")
 """The `StepContext` of the running handler."""
 
-task_owner: ContextVar[object] = ContextVar("amends_task_owner", default=None)
+step_tasks: ContextVar[Any] = ContextVar("amends_step_tasks", default=None)
 """The `StepTasks` of the running handler. A task that inherits the value counts as work of that step."""

@@ -295,3 +295,31 @@ async def test_trace_context_is_current_only_during_the_call() -> None:
         await reserve(channel, as_step(traceparent=traceparent, tracestate="vendor=1"))
         await reserve(channel, as_step())
     assert seen == [("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331", "vendor=1"), ("0" * 32, "0" * 16, "")]
+
+
+@pytest.mark.invariant("S4")
+@pytest.mark.parametrize("is_in_task", [False, True])
+@pytest.mark.parametrize(
+    ("seats", "code"), [(["A1"], grpc.StatusCode.OUT_OF_RANGE), (["A1", "B1"], grpc.StatusCode.UNKNOWN)]
+)
+async def test_abort_is_a_rejection_only_if_no_other_task_has_worked(
+    seats: list[str], code: grpc.StatusCode, *, is_in_task: bool
+) -> None:
+    async def behaviour(request: ReserveRequest, context: ReserveContext) -> ReserveResponse:
+        async def hold(seat: str) -> None:
+            if seat == "B1":
+                return
+            if is_in_task:
+                await context.abort(grpc.StatusCode.OUT_OF_RANGE, "taken")
+            raise LookupError
+
+        try:
+            await asyncio.gather(*map(hold, seats))
+        except LookupError:
+            await context.abort(grpc.StatusCode.OUT_OF_RANGE, "taken")
+        return ReserveResponse()
+
+    answer = await answer_of(behaviour)
+
+    assert answer.code == code
+    assert answer.text.startswith("taken")

@@ -24,14 +24,13 @@ from amends._steps.call import (
     served_method,
 )
 from amends._steps.concurrency import CallsInFlight, HandlerThreads
-from amends._steps.context import by_key, current_step, current_step_or_none, masked_for
+from amends._steps.context import by_key, current_step_or_none, masked_for
 from amends._steps.handler_contexts import ContextInThread
 from amends._steps.open_barriers import Verdict
-from amends._steps.refusals import NotInStep
 from amends._steps.servers.error_masking import Context, Continuation, Handler, failing_handler, mask_errors
 from amends._steps.servers.local_calls import CallDetails
 from amends._steps.services import ServedService
-from amends._steps.step_calls import StepCalls, error_replacing_status, log
+from amends._steps.step_calls import StepCalls, error_replacing_status, log, rejection_beside_tasks
 
 
 class ServedCalls(grpc.GenericRpcHandler):
@@ -212,10 +211,12 @@ class _BoundedContext:
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         context = self._context
         trailing_metadata = trailing_metadata or context.trailing_metadata() or ()
-        details = masked_for(current_step_or_none(), details or context.details())
-        with suppress(NotInStep):
-            if (doubt := error_replacing_status(current_step(), code, trailing_metadata)) is not None:
-                raise doubt
+        step = current_step_or_none()
+        details = masked_for(step, details or context.details())
+        if step is not None:
+            rejection = rejection_beside_tasks(step, code, details, trailing_metadata)
+            if error := rejection or error_replacing_status(step, code, trailing_metadata):
+                raise error
 
         text, trailers = wire.fit(details, trailing_metadata)
         context.set_trailing_metadata(trailers)
