@@ -80,7 +80,10 @@ class Bank:
         assert self.entries.count("charge") - self.entries.count("refund") == isinstance(end, Committed)
 
     def retry_after(self, delay, body, *, is_forced=False):
-        """Run a saga function until it needs an operator, who retries it later. Return the saga after that."""
+        """Run a saga function until it needs an operator, who retries it later. Return the saga after that.
+
+        With `is_forced`, the operator then forces a second retry.
+        """
 
         @self.service.saga(timeout=30 * DAY)
         async def sale(saga: RunningSaga) -> None:
@@ -91,7 +94,10 @@ class Bank:
                 handle = await rehearsal.client.start(sale())
                 (letter,) = (await at_rest(rehearsal, handle)).dead_letters
                 await asyncio.sleep(delay.total_seconds())
-                await rehearsal.retry(letter.dead_letter_id, forced=is_forced)
+                await rehearsal.retry(letter.dead_letter_id)
+                if is_forced:
+                    letter = (await at_rest(rehearsal, handle)).dead_letters[-1]
+                    await rehearsal.retry(letter.dead_letter_id, forced=True)
                 return await at_rest(rehearsal, handle)
 
         return run(main, longest=30 * DAY)
@@ -161,7 +167,8 @@ def test_only_a_forced_rollback_charges_again_for_a_lost_response(is_forced, ent
     saga = bank.retry_after(3 * DAY, charge_once, is_forced=is_forced)
 
     assert bank.entries == entries
-    assert is_stopped_by_its_key(saga) != is_forced
+    assert is_stopped_by_its_key(saga)
+    assert (saga.state == saga_pb2.Saga.STATE_COMPENSATED) == is_forced
 
 
 @pytest.mark.parametrize(("failure", "is_stopped"), [(ConnectionResetError(), True), (WiringFault("no"), False)])
