@@ -2,11 +2,11 @@
 
 import dataclasses
 import inspect
+import math
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import MISSING
 from enum import Enum
-from functools import cached_property
 from types import FunctionType, MemberDescriptorType
 from typing import (
     Annotated,
@@ -25,6 +25,7 @@ from typing import (
 from amends._payloads.annotations import class_of, expanded, field_hints, lenient_signature, stripped, substituted
 from amends._payloads.validator_errors import without_values
 from amends._payloads.value_types import is_instance
+from amends._process.optional_classes import is_any_of
 from amends._protocol.payloads.rules import BOX, BOX_KEY, DATACLASS, MODEL, TUPLE, UNION
 from amends._warnings.emitting import refuse
 from amends._warnings.entries.declarations import SUBCLASS_FIELDS_DROPPED
@@ -445,7 +446,7 @@ def _non_fields(instance: Any) -> Values:
 
 
 def _is_cached(cls: type, name: str) -> bool:
-    return isinstance(getattr(cls, name, None), cached_property)
+    return is_any_of(getattr(cls, name, None), "functools.cached_property", "django.utils.functional.cached_property")
 
 
 def differing_attributes(sent: Values, rebuilt: Values) -> list[str]:
@@ -457,7 +458,9 @@ def differing_attributes(sent: Values, rebuilt: Values) -> list[str]:
 
 def _comparable(value: Any, *, is_inner: bool = False) -> Any:
     """A helper, such as a lock or a client, equals only itself. So its class and its public attributes stand for it."""
-    if type(value) is dict:
+    if isinstance(value, float) and math.isnan(value):
+        return float, "nan"
+    if isinstance(value, dict):
         return {key: _comparable(item, is_inner=is_inner) for key, item in cast("Values", value).items()}
     if type(value) in (list, tuple):
         return [_comparable(item, is_inner=is_inner) for item in value]

@@ -7,6 +7,8 @@ from uuid import uuid4
 
 import pydantic
 import pytest
+import requests
+from django.utils import functional
 from pydantic import BaseModel, PrivateAttr
 
 from amends import DefinitionError, Saga, WrongMessageError
@@ -151,6 +153,31 @@ def test_cached_property_is_refused_only_if_the_reader_would_get_another_value(c
     assert payment.id
     with pytest.raises(WrongMessageError, match="the attribute id"):
         sent(payment)
+
+
+@dataclass
+class Report:
+    cents: int
+
+    @functional.cached_property
+    def total(self):
+        return self.cents * 2
+
+    @cached_property
+    def session(self):
+        return requests.Session()
+
+    @cached_property
+    def mean(self):
+        return float("nan")
+
+
+@pytest.mark.parametrize("name", ["total", "session", "mean"])
+def test_reading_a_repeatable_cached_property_does_not_keep_an_object_from_being_sent(name):
+    report = Report(5)
+    getattr(report, name)
+
+    assert sent(report) == report
 
 
 @pytest.mark.parametrize("cls", [Hooked, HookedModel])
