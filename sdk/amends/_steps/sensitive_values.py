@@ -1,5 +1,6 @@
 """Finds the values of a payload's sensitive fields, and masks them in a text."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 from urllib.parse import unquote, unquote_plus
@@ -11,7 +12,7 @@ from amends._protocol.payloads.rules import holds_sensitive
 
 REDACTED = "[REDACTED]"
 _MIN_SECRET_LENGTH = 3  # A shorter value would match parts of ordinary words.
-_MIN_METADATA_SECRET_LENGTH = 8  # Programs read metadata, in which an amount may happen to equal a PIN.
+_MIN_DISTINCT_LENGTH = 8  # A shorter value, such as a PIN, may happen to be an amount or a part of an order number.
 
 
 def secrets_in(payloads: Iterable[Message]) -> list[str]:
@@ -28,17 +29,22 @@ def masked_text(text: str, secrets: Sequence[str]) -> str:
 
 
 def masked_metadata(metadata: Mapping[str, str], secrets: Sequence[str]) -> dict[str, str]:
-    """Like `masked_text`, for the values of a rejection's metadata."""
-    long_secrets = [secret for secret in secrets if len(secret) >= _MIN_METADATA_SECRET_LENGTH]
+    """Like `masked_text`, for the values of a rejection's metadata. Programs read those, so short values stay."""
+    long_secrets = [secret for secret in secrets if len(secret) >= _MIN_DISTINCT_LENGTH]
     return {key: masked_text(value, long_secrets) for key, value in metadata.items()}
 
 
 def masked_with(text: str, secrets: Sequence[str], *decoders: Callable[[str], str]) -> str:
     """Mask each secret that the text has after one of these decodings."""
-    for secret in secrets:
+    # A long step masks each report, and its request may have a large field with `repr=False`. So this decodes once.
+    decoded = " ".join(decode(text) for decode in decoders)
+    for secret in filter(decoded.__contains__, secrets):
+        is_short_number = secret.isdecimal() and len(secret) < _MIN_DISTINCT_LENGTH
+        pattern = rf"(?<!\d){secret}(?!\d)" if is_short_number else re.escape(secret)
         for decode in decoders:
-            if secret in decode(text):
-                text = decode(text).replace(secret, REDACTED)
+            masked, count = re.subn(pattern, REDACTED, decode(text))
+            if count:
+                text = masked
     return text
 
 

@@ -77,6 +77,16 @@ async def test_metadata_loses_a_long_secret_and_keeps_an_amount_that_equals_a_sh
 
 
 @on_virtual_time
+async def test_short_secret_is_not_masked_inside_a_longer_number():
+    def charge(card):
+        raise Rejected(f"order 15002 has the wrong PIN {card.pin}")
+
+    saga = await saga_whose_step(charge)
+
+    assert saga.failure.message == "order 15002 has the wrong PIN [REDACTED]"
+
+
+@on_virtual_time
 async def test_progress_is_masked():
     def charge(card):
         current_step().report(declined(card))
