@@ -132,8 +132,9 @@ def heartbeat_s(method: MethodDescriptor | str) -> float:
 
 
 def only_reads(name: str) -> bool:
-    """Return whether the proto of "package.Service/Method" says that it has no side effects, or raise `KeyError`."""
-    return has_no_side_effects(_method_named(name))
+    """Return whether "package.Service/Method" has no side effects and no compensation, or raise `KeyError`."""
+    method = _method_named(name)
+    return has_no_side_effects(method) and not step_options(method).compensation
 
 
 def method_aliases(name: str) -> list[str]:

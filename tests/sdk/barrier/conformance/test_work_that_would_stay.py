@@ -7,11 +7,13 @@ import pytest
 from django.db import connections
 from sqlalchemy import select, text
 
-from amends import Rejected, TryLater, WiringFault, barrier, outbox
+from acme.v1.charges_pb2 import Charge, GetChargeRequest
+from acme.v1.charges_pb2_grpc import ChargeServiceServicer, ChargeServiceStub
+from amends import ParticipantServer, Rejected, TryLater, WiringFault, barrier, outbox
 from tests.support import mysql
 from tests.support.barrier.declared_step import declared_step, is_try_later, sell_ticket
 from tests.support.barrier.django_participant import DjangoSession
-from tests.support.barrier.participant import EFFECTS, Step
+from tests.support.barrier.participant import EFFECTS, NO_COORDINATOR, Step
 
 pytestmark = pytest.mark.conformance
 
@@ -66,6 +68,35 @@ async def test_write_of_a_read_only_step_is_refused(database, write):
         answer = await call(step=READ)
 
     assert_write_is_refused(answer, database)
+
+
+@pytest.mark.sqlalchemy
+async def test_write_of_a_method_without_side_effects_is_refused(database):
+    class Charges(ChargeServiceServicer):
+        async def CreateCharge(self, request, context): ...
+
+        async def RefundCharge(self, request, context): ...
+
+    class PlainCharges(Charges):
+        def GetCharge(self, request, context):
+            with barrier.transaction(database.sessions) as session:
+                sell_ticket(session)
+            return Charge()
+
+    class AsyncCharges(Charges):
+        async def GetCharge(self, request, context):
+            async with barrier.transaction(database.sessions) as session:
+                await session.run_sync(sell_ticket)
+            return Charge()
+
+    server = ParticipantServer("acme", coordinator=NO_COORDINATOR, stop_grace_s=0)
+    server.add(PlainCharges() if database.plain else AsyncCharges())
+
+    async with server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="the step is declared read-only"):
+            await ChargeServiceStub(channel).GetCharge(GetChargeRequest(), metadata=READ.metadata("action"))
+
+    assert database.effects() == []
 
 
 async def test_write_inside_a_stored_function_is_refused(database):
