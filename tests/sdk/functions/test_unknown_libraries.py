@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from amends import Retry, RunningSaga
-from amends._steps.errors.exception_chains import exception_chain
+from amends._steps.exception_chains import exception_chain
 from tests.sdk.functions.lossy_server import close, serving
 from tests.sdk.functions.shop import Item, Shop
 from tests.support.rejections import PaymentError, outcome_of

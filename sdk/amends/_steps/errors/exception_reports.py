@@ -20,7 +20,6 @@ from google.protobuf.message import Message
 from amends._network.tracing import ExceptionDetails, exception_details_setting, exception_message, record_exception
 from amends._protocol import headers
 from amends._steps import arguments, wire
-from amends._steps.errors.exception_chains import exception_chain
 from amends._steps.errors.exception_summaries import (
     details_text,
     dev_summary,
@@ -29,6 +28,7 @@ from amends._steps.errors.exception_summaries import (
     without_dispatch,
 )
 from amends._steps.errors.rejection_messages import without_secrets
+from amends._steps.exception_chains import exception_chain
 from amends._steps.tracing import server_span
 
 TRACEBACK_INTERVAL_S = 3_600.0

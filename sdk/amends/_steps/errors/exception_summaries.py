@@ -15,10 +15,10 @@ from google.protobuf.message import Message
 
 from amends._network.tracing import exception_message
 from amends._steps import wire
-from amends._steps.errors.exception_chains import exception_chain
 from amends._steps.errors.known_libraries import INSTALLED_PACKAGE
 from amends._steps.errors.lost_replies import http_statuses
 from amends._steps.errors.rejection_messages import rejection_message, without_secrets
+from amends._steps.exception_chains import exception_chain
 from amends._steps.refusals import NotDone, OutcomeUnknownError, leaves_of
 
 DEV_MESSAGE_LIMIT_BYTES = 500

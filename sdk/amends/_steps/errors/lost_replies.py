@@ -13,7 +13,7 @@ from amends._client.rpc.transport import NOT_CONNECTED
 from amends._definition.decorators.step_declarations import LOST_REPLY_ERRORS
 from amends._process.optional_classes import is_any_of
 from amends._steps.errors import known_libraries
-from amends._steps.errors.exception_chains import exception_chain, held_exceptions
+from amends._steps.exception_chains import exception_chain, held_exceptions
 from amends._steps.refusals import OutcomeUnknownError
 
 _SOCKET_ERRORS = (*LOST_REPLY_ERRORS, BrokenPipeError, ConnectionAbortedError)

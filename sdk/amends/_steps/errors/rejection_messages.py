@@ -21,8 +21,8 @@ from amends._payloads import message_class, to_message
 from amends._payloads.protos.descriptors import descriptor_of
 from amends._process.optional_classes import is_any_of
 from amends._protocol.payloads.rules import holds_sensitive
-from amends._steps.errors.exception_chains import held_exceptions
 from amends._steps.errors.known_libraries import is_installed, package_of
+from amends._steps.exception_chains import held_exceptions
 from amends._steps.refusals import Rejected, TryLater, WiringFault
 from amends._steps.sensitive_values import REDACTED, masked_metadata, masked_text, masked_with, secrets_in
 from amends.errors import WrongMessageError
