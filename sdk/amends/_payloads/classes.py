@@ -44,7 +44,6 @@ DERIVED_NAME = "__amends_message__"
 FIELD_AND_ARGUMENT = (
     "must be both a field and an __init__ argument: use a plain field for an InitVar, and a property for init=False"
 )
-LOST_ATTRIBUTE = "the attribute {} is no field, and the reader would not get its value: make it a field"
 _DECLARATIONS = ("__amends_name__", "__amends_removed__", "__amends_stable__", "__amends_version__")
 
 
@@ -217,8 +216,7 @@ class PayloadClass:
         for name in sorted(others.keys() - self.attributes(instance)):
             cached: Any = getattr(kind, name, None)
             rebuilt = {name: cached.func(instance)} if _is_cached(kind, name) else {}
-            if differing_attributes({name: others[name]}, rebuilt):
-                raise ValueError(LOST_ATTRIBUTE.format(name))
+            require_same_attributes({name: others[name]}, rebuilt)
 
     def arguments(self, values: Values) -> Values:
         """Return values by the names that the constructor uses."""
@@ -447,6 +445,14 @@ def _non_fields(instance: Any) -> Values:
 
 def _is_cached(cls: type, name: str) -> bool:
     return is_any_of(getattr(cls, name, None), "functools.cached_property", "django.utils.functional.cached_property")
+
+
+def require_same_attributes(sent: Values, rebuilt: Values) -> None:
+    """Raise `ValueError` if the reader's object would not have an attribute's value."""
+    if lost := differing_attributes(sent, rebuilt):
+        raise ValueError(
+            f"the attribute {lost[0]} is no field, and the reader would not get its value: make it a field"
+        )
 
 
 def differing_attributes(sent: Values, rebuilt: Values) -> list[str]:

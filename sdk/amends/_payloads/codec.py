@@ -25,14 +25,13 @@ from google.protobuf.message import DecodeError, Message
 from amends._payloads.classes import (
     CHANGES,
     CHECKS,
-    LOST_ATTRIBUTE,
     AddedRules,
     Dataclass,
     Declared,
     KeyedDict,
     PayloadClass,
     Values,
-    differing_attributes,
+    require_same_attributes,
 )
 from amends._payloads.protos.descriptors import descriptor_of
 from amends._payloads.readings import Holder, Reading, checked_fields, in_sensitive_field
@@ -851,8 +850,7 @@ class Codec:
                     f"changes {name}: make {attribute} a field or a property"
                 )
 
-        if lost := differing_attributes(attributes, self.kind.attributes(rebuilt)):
-            raise ValueError(LOST_ATTRIBUTE.format(lost[0]))
+        require_same_attributes(attributes, self.kind.attributes(rebuilt))
 
     def _prefix(self, name: str) -> str:
         return f"{self.kind.cls.__name__}.{name}: " if self.is_named else ""
