@@ -37,6 +37,18 @@ async def coroutines_behind_a_semaphore(run, calls):
             group.create_task(limited(run(call)))
 
 
+async def built_in_their_tasks(run, calls):
+    """`calls` is lazy, so a queued call is built after the last step has begun."""
+    slots = asyncio.Semaphore(2)
+
+    async def limited():
+        call = next(calls)
+        async with slots:
+            await run(call)
+
+    await asyncio.gather(*(limited() for _ in NAMES))
+
+
 async def in_batches(run, calls):
     for batch in batched(list(calls), 2, strict=False):
         await asyncio.gather(*map(run, batch))
@@ -49,7 +61,7 @@ async def from_a_stack(run, calls):
 
 
 each_limit = pytest.mark.parametrize(
-    "limit", [behind_a_semaphore, coroutines_behind_a_semaphore, in_batches, from_a_stack]
+    "limit", [behind_a_semaphore, coroutines_behind_a_semaphore, built_in_their_tasks, in_batches, from_a_stack]
 )
 
 
@@ -92,6 +104,20 @@ async def test_queued_calls_must_run_before_the_function_returns(shop, first, ru
 
 
 @on_virtual_time
+async def test_list_of_fallback_pivots_stops_after_the_payment(shop):
+    @shop.saga()
+    def order(saga: SyncRunningSaga, item: Item) -> None:
+        for payment in [shop.do("visa"), shop.do("amex")]:
+            with suppress(StepRejected):
+                saga.pivot(payment)
+                break
+        saga.retriable(shop.do("ship"))
+
+    assert await shop.fault(order) == "dropped-call"
+    assert shop.log == ["visa"]
+
+
+@on_virtual_time
 async def test_batch_does_not_excuse_the_call_of_another_step(shop):
     reservation = shop.down_until(0, "seat").method
 
@@ -105,17 +131,32 @@ async def test_batch_does_not_excuse_the_call_of_another_step(shop):
 
 
 @each_limit
+@pytest.mark.parametrize("asks_again", [False, True])
 @on_virtual_time
-async def test_cancellation_may_skip_queued_calls(shop, limit):
+async def test_cancellation_may_skip_queued_calls(shop, limit, asks_again):
     @shop.saga()
     async def survey(saga: RunningSaga, item: Item) -> None:
         def ask(call):
             return saga.call(call, read_only=True)
 
         await first_of(limit(ask, (shop.do(name, 3) for name in NAMES)), saga.sleep("patience", SECOND))
+        if asks_again:
+            await ask(shop.do("default"))
         await saga.sleep("rest", MINUTE)
 
     assert await shop.fault(survey) is None
+
+
+@on_virtual_time
+async def test_cancellation_excuses_no_call_that_is_built_after_it(shop):
+    @shop.saga()
+    async def order(saga: RunningSaga, item: Item) -> None:
+        await first_of(saga.call(shop.do("quote", 3), read_only=True), saga.sleep("patience", SECOND))
+        shop.do("seat")
+        await saga.pivot(shop.do("pay"))
+
+    assert await shop.fault(order) == "dropped-call"
+    assert "pay" not in shop.log
 
 
 @each_limit
