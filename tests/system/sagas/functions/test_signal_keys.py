@@ -130,6 +130,8 @@ async def test_key_is_found_listed_and_audited_although_the_ledger_encrypts_it(s
     found = await asyncio.to_thread(find)
     assert list(found) == ["second", "first"]
     assert found["first"] == "waiting for scan (key canary)"
+    # A node of 0.13.0 would forget that the second saga needs a check, so it must leave that saga alone.
+    assert dict(site.execute(select(schema.saga.c.id, schema.saga.c.format))) == {"first": 12, "second": 13}
 
     (signal,) = await site.kept()
     redirect = pb.RedirectKeptSignalRequest(kept_signal_id=signal.kept_signal_id, key="canary", reason="typo")
