@@ -82,8 +82,6 @@ def test_rollback_that_keeps_an_effect_without_its_functions_word_is_found(monke
 
 
 @pytest.mark.slow
-@pytest.mark.invariant("S6")
-@pytest.mark.slow
 @pytest.mark.invariant("S3")
 def test_signal_that_overtakes_a_kept_one_is_found(monkeypatch):
     monkeypatch.setattr(guards, "overtakes", lambda *_: False)
@@ -91,6 +89,8 @@ def test_signal_that_overtakes_a_kept_one_is_found(monkeypatch):
     assert any("overtook" in found for report in reports for found in report.violations)
 
 
+@pytest.mark.slow
+@pytest.mark.invariant("S6")
 def test_charge_after_a_cancellation_is_found(monkeypatch):
     monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
     reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))

@@ -20,6 +20,7 @@ from amends_coordinator.core.index.outages import Scope, Target, Targets, is_sta
 from amends_coordinator.core.index.progress import ItemProgress, Timer
 from amends_coordinator.core.index.rollback import Calls
 from amends_coordinator.core.index.view import SagaView
+from amends_coordinator.core.model.growing_saga import LAUNCH
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import ForEachPlan
 from amends_coordinator.core.model.saga import IndexedIntents, Intent, Saga
@@ -93,12 +94,20 @@ def waits_only_for_calls(saga: Saga) -> bool:
         return not _delays_older_steps(saga)
     if not saga.plan.has_timers:
         return saga.session is None or not _has_pending_effect(saga.intents)
-    return _NEED_NO_ANSWER.isdisjoint(SagaView(saga).index.timers.lists)
+    return _NEED_NO_ANSWER.isdisjoint(_running_timers(saga))
 
 
 def waits_while_participant_replies(saga: Saga) -> bool:
     """Whether only an outage lets a saga move on without an answer, so it can queue until there is one."""
-    return _TIMEOUTS.isdisjoint(SagaView(saga).index.timers.lists)
+    return _TIMEOUTS.isdisjoint(_running_timers(saga))
+
+
+def _running_timers(saga: Saga) -> set[Timer]:
+    """Return the kinds of timer that may fire. No wait of a function ends while its next run waits for a slot."""
+    timers = set(SagaView(saga).index.timers.lists)
+    if saga.function is not None and not guards.has_listed_waits(saga, saga.function, saga.intent(LAUNCH, ACTION)):
+        timers.discard(Timer.SIGNAL)
+    return timers
 
 
 def _has_pending_effect(intents: IndexedIntents) -> bool:

@@ -34,7 +34,6 @@ from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
 from amends_coordinator.grpc_api.servicers.kept_signals import KeptSignalService
 from amends_coordinator.ports.engine import StartRequest
 from amends_coordinator.ports.ledger.defaults import DefaultVersion
-from tests.verification.model.simulation.node import Node
 from tests.verification.model.simulation.scheduler import ProcessLoop
 from tests.verification.model.simulation.simulation import FAULTY_S, OPERATOR, Report, Simulation
 from tests.verification.model.simulation.workload import CANCEL, Workload
@@ -87,15 +86,7 @@ def operator_of(engine):
     return KeptSignalService(dependencies, KeyedSignals(dependencies, deliver))
 
 
-class RoomyNode(Node):
-    """On a full node, a launch beside a wait that can time out gets an attempt without a slot: see `admission`."""
-
-    memory_limits = ({},)
-
-
 class KeySimulation(Simulation):
-    node_class = RoomyNode
-
     def __init__(self, world):
         super().__init__(world)
         self._function = Workload().function
