@@ -91,12 +91,17 @@ test-slow: $(VENV)/.ready ## Run the slow tests, with a fixed sample of each lar
 	@$(PYTEST) --tier=slow $(ARGS)
 
 .PHONY: test-exhaustive
-test-exhaustive: $(VENV)/.ready ## Run what CI runs only weekly: the rest of the large sweeps, and the longest tests
+test-exhaustive: $(VENV)/.ready ## Run the rest of the large sweeps, and the longest tests
 	@$(PYTEST) --tier=exhaustive $(ARGS)
 
 .PHONY: test-all
 test-all: $(VENV)/.ready ## Run every test
 	@$(PYTEST) $(ARGS)
+
+.PHONY: durations
+durations: $(VENV)/.ready ## Run the modules in ARGS, and store their times for CI's budget in .ci/durations.tsv
+	@$(if $(ARGS),,$(error Name the modules or folders to measure, as in ARGS=tests/sdk/http))
+	@$(PYTEST) --record-durations $(ARGS)
 
 .PHONY: test-matrix
 test-matrix: $(TOOLS_VENV)/.ready ## Test the wheel with each extra alone, and with the oldest and newest dependencies and databases (needs micromamba)

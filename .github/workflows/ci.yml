@@ -3,13 +3,17 @@ on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:  # The release workflow runs this job on each tag.
+  workflow_call:  # The release workflow runs these jobs on each tag.
 permissions:
   contents: read
 jobs:
-  ci:
+  part:
+    strategy:
+      fail-fast: false
+      matrix:
+        number: [1, 2, 3, 4, 5, 6, 7, 8]
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
     # .ci/run installs Debian packages. Ubuntu ships Chromium only as a snap.
     container:
       image: python:3.15-bookworm
@@ -23,4 +27,13 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - run: .ci/run --part ${{ matrix.number }}/8
+
+  # A branch rule can require this one job. It must run after a failure too, because a skipped job counts as passed.
+  ci:
+    needs: part
+    if: always()
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    steps:
+      - run: test "${{ needs.part.result }}" = success

@@ -72,7 +72,7 @@ def _program(name: str) -> str:
     folders = [str(CHECKOUT / ".tools" / folder) for folder in ("kubernetes/bin", "etcd/bin", "bin")]
     program = shutil.which(name, path=os.pathsep.join([*folders, os.environ["PATH"]]))
     if program is None:
-        pytest.skip(f"{name} is not installed; `.ci/run exhaustive` gets it from conda-forge")
+        pytest.skip(f"{name} is not installed; `.ci/run` gets it from conda-forge")
     return program
 
 

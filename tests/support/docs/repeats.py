@@ -1,4 +1,4 @@
-"""The tests of the manual that run only weekly, for today's pages and for those of the previous release."""
+"""The tests of the manual that are exhaustive, for today's pages and for those of the previous release."""
 
 REPEATS = (
     "declared_sagas.py::test_holiday_commits_",
@@ -14,4 +14,4 @@ REPEATS = (
     "wallet.py::test_fault_matrices_find_",
     "wallet.py::test_fault_matrix_finds_",
 )
-"""Another test runs the same page in CI. Most of these run an edit of its program."""
+"""Another test runs the same page in the slow tier. Most of these run an edit of its program."""

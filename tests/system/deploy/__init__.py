@@ -9,7 +9,7 @@ The commands run on a real PostgreSQL, with addresses and paths replaced. A test
   lists them. Weekly, the same commands run in a chroot of each built image, as its user. Not run: third-party images,
   volumes, container networking and the telemetry services.
 * Helm. After `helm lint` and `helm template`, the job and one node run a saga with mutual TLS, tokens and encryption,
-  and the probes' checks pass. Weekly, Helm installs and upgrades the chart on a real API server, which also admits its
+  and the probes' checks pass. An exhaustive test installs and upgrades it on a real API server, which also admits its
   pods under the `restricted` Pod Security Standard. Not run: any pod, and so the hook's Job, the rolling update, and
   enforcement of the security contexts, the policy and the budget.
 """

@@ -12,7 +12,7 @@ agree on:
 * the number of `Rehearsal.warnings` and the steps that each names, but not their wording; and
 * the exit status of `amends check --strict`.
 
-A weekly test shows that the comparison can fail: the seeds of CI must find four planted changes.
+An exhaustive test shows that the comparison can fail: the slow tier's seeds must find four planted changes.
 
 `-k from-0` selects those seeds. The programs have no barrier, `def` step, lock, fan-out or client-driven saga, so a
 break in those goes unnoticed.

@@ -7,6 +7,7 @@ import resource
 import sys
 import time
 from functools import partial
+from random import Random
 
 from tests.verification.model.explore.client_driven import CLIENT_SCENARIOS, ClientScenario, explore_client
 from tests.verification.model.explore.deliveries import DELIVERY_SCENARIOS, DeliveryScenario, explore_deliveries
@@ -19,11 +20,12 @@ from tests.verification.model.explore.overlaps import OVERLAP_SCENARIOS, Overlap
 from tests.verification.model.explore.parent_scenarios import PARENT_SCENARIOS
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
 from tests.verification.model.explore.restored_clients import RESTORED_SCENARIOS, RestoredScenario, explore_restored
-from tests.verification.model.explore.scenarios import EVERYTHING
+from tests.verification.model.explore.scenarios import EVERYTHING, SAMPLE
 from tests.verification.model.explore.shapes import Scenario
 from tests.verification.model.explore.walks import random_walks
 
 MIB = 1024
+SAMPLE_SIZE = 4
 WALKS = 60
 """Random walks per mixed saga."""
 
@@ -48,10 +50,14 @@ def main() -> int:
     parser.add_argument("--only", default="", help="only scenarios whose description contains this text")
     parser.add_argument("--most-states", dest="max_states", type=int, default=4_000_000, help="limit per scenario")
     parser.add_argument("--mixed", type=int, default=100, help="how many mixed sagas (default: 100; none with --only)")
+    parser.add_argument("--sample", type=int, metavar="SEED", help="only a few small scenarios and one mixed saga")
     arguments = parser.parse_args()
     explored = partial(_explored, max_states=arguments.max_states)
     chosen: list[Search] = [scenario for scenario in SCENARIOS if arguments.only in str(scenario)]
     chosen += [] if arguments.only else range(arguments.mixed)
+    if arguments.sample is not None:
+        chosen = [*Random(arguments.sample).sample(SAMPLE, SAMPLE_SIZE), arguments.sample]
+
     states = violations = 0
     begin = time.monotonic()
     with multiprocessing.get_context("spawn").Pool(arguments.processes, maxtasksperchild=8) as pool:
