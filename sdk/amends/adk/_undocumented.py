@@ -114,6 +114,6 @@ async def check_calling_tool() -> None:
     if not probe.has_passed:
         raise AmendsError(
             "this version of google-adk hides an AgentTool's call from its agent, so a resume could place an order "
-            "twice: install google-adk 2.17"
+            "twice: install google-adk 2.18"
         )
     _passed_checks.add(probe.name)
