@@ -45,6 +45,7 @@ class KeptSignalService(OperatorService):
         after = checks.text_page_token("page_token", request.page_token)
         checks.without_nul("definition_name", request.definition_name)
         checks.free_text("key", request.key, limit_bytes=KEY_LIMIT_BYTES)
+        checks.instant("latest_create_time", request.latest_create_time)
         checks.raise_if_any()
 
         found = await self._matching(request, size + 1, after)
