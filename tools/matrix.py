@@ -38,7 +38,7 @@ class Workspace:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         folder.chmod(0o755)  # Under root, PostgreSQL runs as another user.
-        for name in ("tests", "participants", "proto", "docs", "tools/demos"):
+        for name in ("tests", "participants", "proto", "docs", "tools/ci", "tools/demos"):
             shutil.copytree(CHECKOUT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
         for name in ("pyproject.toml", "tools/matrix_smoke.py"):
             shutil.copy(CHECKOUT / name, folder)

@@ -102,8 +102,8 @@ def collected(*options):
 
 
 def test_jobs_of_a_module_divide_its_cases(tmp_path):
-    """The module has cases in each tier, and one of its tests has all three."""
-    module = "tests/verification/plain_asyncio/test_plain_asyncio.py"
+    """The module has cases in each tier, and the conftest.py of its folder decides on some."""
+    module = "tests/sdk/outbox/test_publish.py"
     selection = tmp_path / "modules.txt"
 
     by_tier = []
@@ -112,6 +112,7 @@ def test_jobs_of_a_module_divide_its_cases(tmp_path):
         by_tier.append(collected(f"--modules-from={selection}"))
 
     assert all(by_tier)
+    assert by_tier[-1] == collected(module, "-m", "exhaustive")
     assert sorted(case for cases in by_tier for case in cases) == sorted(collected(module))
 
 
@@ -125,6 +126,7 @@ def test_jobs_of_a_module_divide_its_cases(tmp_path):
         ),
         ("docs/guides/schedules.md", "tests/system/docs/test_schedules.py"),
         ("docs/guides/grpcurl.md", "tests/coordinator/grpc_api/grpcurl/test_guide.py"),
+        ("README.md", "tests/system/docs/test_examples.py"),
         ("docs/tutorial/application.md", "tests/system/docs/test_tutorial.py"),
         ("tests/sdk/outbox/test_kafka.py", "tests/sdk/outbox/test_kafka.py"),
         ("tests/support/pgbouncer.py", "tests/coordinator/ledger/sql/test_pgbouncer.py"),
@@ -138,9 +140,23 @@ def test_latest_change_selects_its_test_in_every_turn(path, module):
         assert (module, "slow") in [(job.name, job.tier) for job in plans.default_run(turn, wanted)]
 
 
+def test_changes_are_the_uncommitted_files_and_those_of_the_latest_commits(tmp_path, monkeypatch):
+    monkeypatch.setattr(changes, "CHECKOUT", tmp_path)
+    changes.git("init", "--quiet")
+    for name in ("old.py", "edited.py", "latest.py"):
+        (tmp_path / name).touch()
+        changes.git("add", name)
+        changes.git("-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--quiet", "-m", name)
+
+    (tmp_path / "edited.py").write_text("pass")
+    (tmp_path / "new.py").touch()
+
+    assert changes.changed_paths() == {"old.py": 3, "edited.py": 1, "latest.py": 1, "new.py": 1}
+
+
 def test_every_suite_names_source_and_jobs_that_exist():
     for folder, prefixes in SETTINGS["suites"].items():
-        assert (CHECKOUT / folder).is_dir()
+        assert (CHECKOUT / folder).exists()
         for prefix in prefixes:
             assert any(job.name.startswith(prefix) for job in rotating_jobs()), prefix
 

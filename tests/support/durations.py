@@ -18,8 +18,11 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    if config.getoption("record_durations"):
-        config.pluginmanager.register(Recorder())
+    if not config.getoption("record_durations"):
+        return
+    if config.option.keyword or config.option.markexpr or any("::" in argument for argument in config.args):
+        raise pytest.UsageError("--record-durations needs whole modules, so it takes no -k, -m or test id")
+    config.pluginmanager.register(Recorder())
 
 
 class Recorder:
@@ -28,6 +31,7 @@ class Recorder:
     def __init__(self):
         self.counted_s = 0.0
         self.measured = defaultdict(float)
+        self.has_run = set()
 
     def pytest_collection_finish(self):
         self.counted_s = cpu_seconds()
@@ -43,13 +47,17 @@ class Recorder:
                 self.counted_s = now_s
 
     def pytest_runtest_logreport(self, report):
+        if report.when == "call" and not report.skipped:
+            self.has_run.add(report.fspath)
         if measurement := dict(report.user_properties).get("job_cpu_s"):
             module, tier, cpu_s = measurement
             self.measured[module, tier] += cpu_s
 
     def pytest_sessionfinish(self, session):
         if not hasattr(session.config, "workerinput"):
-            durations.record(self.measured)
+            # A module that has only skipped, as for want of Go, keeps its time.
+            kept = set(durations.read()) - self.has_run
+            durations.record({job: cpu_s for job, cpu_s in self.measured.items() if job[0] not in kept})
 
 
 def job_of(item):

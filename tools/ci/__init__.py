@@ -1,6 +1,6 @@
 """The program behind `.ci/run`. It runs before anything is installed, so it uses only the standard library.
 
-Everything does not fit in one run, so time is a budget. A *job* is a stage of `.ci/stages.toml`, or one tier of a test
+Not everything fits in one run, so time is a budget. A *job* is a stage of `.ci/stages.toml`, or one tier of a test
 module, with the time that `.ci/durations.tsv` records for it.
 
 * The *parts* divide all jobs, so that several machines can run them side by side.

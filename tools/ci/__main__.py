@@ -33,7 +33,7 @@ def main() -> int:
     print(f"ci: needs {', '.join(sorted(programs_of(jobs))) or 'no large program'}")
     if options.plan:
         print(runner.selection_of(jobs), end="")
-    has_passed = options.plan or runner.run(jobs, turn, record=options.record)
+    has_passed = options.plan or runner.run(jobs, turn)
 
     _print_left_out(jobs, wanted)
     print(f"ci: to repeat this run at this commit: .ci/run --turn {turn} {selection}".rstrip())
@@ -51,7 +51,7 @@ def _print_left_out(jobs: list[Job], wanted: list[Job]) -> None:
     if left_out := [job for job in plans.everything() if job not in chosen]:
         print(f"ci: left out {_summary(left_out)}; .ci/run --all runs everything")
 
-    if missed := [job for job in wanted if job not in chosen and job.tier != "exhaustive" and job.seconds]:
+    if missed := [job for job in wanted if job not in chosen and job.tier != "exhaustive"]:
         folders = sorted({job.name.rpartition("/")[0] for job in missed if job.tier})
         print(f"ci: of the latest changes' suites, left out {_summary(missed)}")
         print(f"ci: those modules are in {', '.join(folders) or 'no folder'}; make test ARGS=FOLDER runs one")
@@ -59,7 +59,7 @@ def _print_left_out(jobs: list[Job], wanted: list[Job]) -> None:
 
 def _summary(jobs: list[Job]) -> str:
     stages = ", ".join(job.name for job in jobs if not job.tier)
-    modules = {job.name for job in jobs if job.tier and job.seconds}
+    modules = {job.name for job in jobs if job.tier and job.has_tests}
     return f"{stages or 'no stage'} and {len(modules)} test modules, about {estimate_s(jobs) / 60:.0f} minutes"
 
 
@@ -88,9 +88,11 @@ def _parser() -> argparse.ArgumentParser:
     turns = range(1, BUDGET["turns"] + 1)
     parser.add_argument("--turn", type=int, choices=turns, metavar="N", help="take this turn, and not the commit's")
     parser.add_argument("--plan", action="store_true", help="list what would run, and run nothing")
-    parser.add_argument("--record", action="store_true", help="store the modules' times in .ci/durations.tsv")
     return parser
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("ci: interrupted")

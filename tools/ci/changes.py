@@ -11,14 +11,16 @@ from tools.ci.imports import files_used_by, source_of
 from tools.ci.jobs import SETTINGS, Job, rotating_jobs
 
 RECENT_COMMITS = 30
-EXHAUSTIVE_PENALTY = 20
-"""An exhaustive test mostly repeats a slow one, so it ranks like a change that is this many times older."""
+NAMES_FOR_ALL = "tests/support/docs/pages.py"
+"""Every test of a page imports this module, but few use the pages that it names."""
+
+EXHAUSTIVE_WEIGHT = 3
+"""An exhaustive test mostly repeats a slow one, so it ranks as if it took this many times as long."""
 
 
 def git(*arguments: str) -> list[str]:
-    """Return the lines that git prints. There are none outside a repository."""
-    done = subprocess.run(["git", *arguments], cwd=CHECKOUT, capture_output=True, text=True, check=False)  # noqa: S607 - git is on the path
-    return done.stdout.splitlines()
+    """Return the lines that git prints."""
+    return subprocess.check_output(["git", *arguments], cwd=CHECKOUT, text=True).splitlines()  # noqa: S607 - on the path
 
 
 def changed_paths() -> dict[str, int]:
@@ -27,7 +29,7 @@ def changed_paths() -> dict[str, int]:
     ages = dict.fromkeys(uncommitted, 1)
 
     age = 0
-    for line in git("log", f"-{RECENT_COMMITS}", "--no-merges", "--name-only", "--format=/"):
+    for line in git("log", f"-{RECENT_COMMITS}", "--no-merges", "--name-only", "--format=tformat:/"):
         if line == "/":
             age += 1
         elif line:
@@ -44,8 +46,9 @@ def ranked_jobs(ages: dict[str, int]) -> list[Job]:
     for path, age in ages.items():
         for suite in _suites_of(path):
             size_s = sum(job.seconds for job in suite if job.tier != "exhaustive")
-            for job in suite:
-                rank = (size_s + job.seconds) * age * (EXHAUSTIVE_PENALTY if job.tier == "exhaustive" else 1)
+            for job in (job for job in suite if job.has_tests or job.name == path):
+                weight = EXHAUSTIVE_WEIGHT if job.tier == "exhaustive" else 1
+                rank = (size_s + job.seconds) * weight * age**2
                 ranks[job] = min(rank, ranks.get(job, rank))
     return sorted(ranks, key=lambda job: (ranks[job], job))
 
@@ -65,7 +68,8 @@ def _suites_of(path: str) -> Iterator[list[Job]]:
 @cache
 def _file_names_in(module: str) -> set[str]:
     """Return the names, such as `http.md`, that a test module or one of its helpers mentions."""
-    return {name for path in files_used_by(module) if path.startswith("tests/") for name in _quoted_names(path)}
+    helpers = (path for path in files_used_by(module) if path.startswith("tests/") and path != NAMES_FOR_ALL)
+    return {name for path in helpers for name in _quoted_names(path)}
 
 
 @cache

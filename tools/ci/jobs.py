@@ -15,6 +15,9 @@ BUDGET: dict[str, int] = SETTINGS["budget"]
 CORES = 1.7
 """The processor time that a second of testing has. Tests also wait, so they do not quite fill two cores."""
 
+IMPORT_S = 0.1
+"""What a job costs even if it has no test, because each worker imports its module."""
+
 UNRECORDED = Duration(1, {"fast": 0.1, "slow": 1.0, "exhaustive": 0.0})
 """The guess for a new module. A static test asks for its real duration."""
 
@@ -28,6 +31,11 @@ class Job:
     """It is empty for a stage."""
     seconds: float
     programs: frozenset[str]
+
+    @property
+    def has_tests(self) -> bool:
+        """Whether any time is recorded for it."""
+        return self.seconds > IMPORT_S
 
 
 def stage_job(name: str) -> Job:
@@ -73,8 +81,8 @@ def estimate_s(jobs: list[Job]) -> float:
 
 def _module_job(module: str, tier: str) -> Job:
     used = files_used_by(module)
-    programs = frozenset(name for name, program in SETTINGS["programs"].items() if program.get("module") in used)
-    return Job(module, tier, _seconds_of(module, tier), programs)
+    programs = frozenset(name for name, program in SETTINGS["programs"].items() if used & {*program.get("modules", ())})
+    return Job(module, tier, IMPORT_S + _seconds_of(module, tier), programs)
 
 
 def _seconds_of(module: str, tier: str) -> float:

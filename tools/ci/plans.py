@@ -1,6 +1,6 @@
 """Divides the jobs into parts and turns, and fills the default run up to its budget."""
 
-from collections import defaultdict
+from bisect import bisect_left
 from functools import cache
 
 from tools.ci.jobs import BUDGET, Job, estimate_s, install_seconds, programs_of, rotating_jobs, stage_jobs
@@ -31,7 +31,7 @@ def default_run(turn: int, wanted: list[Job]) -> list[Job]:
     left_s = BUDGET["run_s"] - estimate_s(jobs)
 
     for job in wanted:
-        needed_s = job.seconds + install_seconds(job.programs - programs)
+        needed_s = _added_seconds(job, programs)
         if job not in chosen and needed_s <= left_s:
             jobs.append(job)
             programs |= job.programs
@@ -40,23 +40,33 @@ def default_run(turn: int, wanted: list[Job]) -> list[Job]:
 
 
 def _divide(jobs: list[Job], count: int) -> list[list[Job]]:
-    """Give each stage or module, from the longest to the shortest, to the share that then takes the least time.
+    """Cut the jobs into shares, so that the longest is as short as it can be.
 
-    That time includes the installation, so the modules that need one program tend to end up together.
+    The jobs keep their order. So a new test moves few others to another share, and neighbours share their programs.
     """
-    by_name = defaultdict[str, list[Job]](list)
+    limits_s = range(int(estimate_s(jobs)) + 1)
+    limit_s = bisect_left(limits_s, True, key=lambda limit_s: len(_cut(jobs, limit_s)) <= count)
+
+    shares = _cut(jobs, limit_s)
+    return shares + [[] for _ in range(count - len(shares))]
+
+
+def _cut(jobs: list[Job], limit_s: float) -> list[list[Job]]:
+    """Begin a new share whenever a job, with the installation of its programs, would exceed the limit."""
+    shares = list[list[Job]]()
+    programs = set[str]()
+    left_s = -1.0
     for job in jobs:
-        by_name[job.name].append(job)
+        if _added_seconds(job, programs) > left_s:
+            shares.append([])
+            programs = set()
+            left_s = limit_s
 
-    shares = [list[Job]() for _ in range(count)]
-    seconds = [0.0] * count
-    programs = [set[str]() for _ in range(count)]
-    for group in sorted(by_name.values(), key=estimate_s, reverse=True):
-        needed = programs_of(group)
-        ready_s = [seconds[index] + install_seconds(needed - programs[index]) for index in range(count)]
-        best = ready_s.index(min(ready_s))
-
-        shares[best] += group
-        seconds[best] = ready_s[best] + sum(job.seconds for job in group)
-        programs[best] |= needed
+        shares[-1].append(job)
+        left_s -= _added_seconds(job, programs)
+        programs |= job.programs
     return shares
+
+
+def _added_seconds(job: Job, installed: set[str]) -> float:
+    return job.seconds + install_seconds(job.programs - installed)

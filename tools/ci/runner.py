@@ -12,16 +12,16 @@ WORKERS = 4
 """Many slow tests wait for a process or a timer, so there are more workers than cores."""
 
 
-def run(jobs: list[Job], turn: int, *, record: bool) -> bool:
+def run(jobs: list[Job], turn: int) -> bool:
     """Return whether every job has passed. Only a failed installation stops the later stages."""
     programs = sorted(programs_of(jobs))
     (CHECKOUT / SELECTION).parent.mkdir(parents=True, exist_ok=True)
     (CHECKOUT / SELECTION).write_text(selection_of(jobs), "utf-8")
-    scripts = _scripts_of(jobs, record=record)
+    scripts = _scripts_of(jobs)
     stages = _Stages(turn)
 
-    # The installer takes the second core while pip fills .venv.
-    with subprocess.Popen([CHECKOUT / ".ci" / "install", *programs]) as installer:
+    # The installer takes the second core while pip fills .venv. Ctrl-C must not reach it, and interrupt apt.
+    with subprocess.Popen([CHECKOUT / ".ci" / "install", *programs], process_group=0) as installer:
         if "demo" in scripts:
             stages.run("demo", scripts.pop("demo"))
         stages.run("install", "make .venv/.ready")
@@ -44,12 +44,11 @@ def selection_of(jobs: list[Job]) -> str:
     return "".join(f"{job.name} {job.tier}\n" for job in sorted(jobs) if job.tier)
 
 
-def _scripts_of(jobs: list[Job], *, record: bool) -> dict[str, str]:
+def _scripts_of(jobs: list[Job]) -> dict[str, str]:
     names = {job.name for job in jobs}
     scripts = {name: stage["run"] for name, stage in SETTINGS["stages"].items() if name in names}
     if any(job.tier for job in jobs):
-        options = f"--modules-from={SELECTION} --durations=10{' --record-durations' * record}"
-        scripts["tests"] = f"make test-all WORKERS={WORKERS} ARGS='{options}'"
+        scripts["tests"] = f"make test-all WORKERS={WORKERS} ARGS='--modules-from={SELECTION} --durations=10'"
     return scripts
 
 

@@ -6,7 +6,7 @@ from amends.testing import MatrixCase
 from tests.support.faults.bank_world import TRANSFER
 from tests.support.faults.shop_world import ORDER
 
-pytestmark = [pytest.mark.slow, pytest.mark.example_matrices]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.fault_matrix(ORDER, every=9)
