@@ -34,7 +34,8 @@ REQUIRED_COMMANDS = (
     "BILLING_POSTGRES_URL make -j2 --output-sync wallet-demo billing-demo",
     "make documented-programs ARGS=--sample",
     "make test-mysql",
-    "--sample '*.*' batching http_api locks saga_functions",
+    "--sample '[a-l]*.*' batching http_api",
+    "--sample '[!a-l]*.*' locks saga_functions",
     "make generated SEEDS=45",
     "make docs",
 )
@@ -109,7 +110,7 @@ def test_jobs_of_a_module_divide_its_cases(tmp_path):
     by_tier = []
     for tier in durations.TIERS:
         selection.write_text(runner.selection_of([Job(module, tier, 0, frozenset())]), "utf-8")
-        by_tier.append(collected(f"--modules-from={selection}"))
+        by_tier.append(collected(f"--modules-from={selection}", "tests/sdk/outbox"))
 
     assert all(by_tier)
     assert by_tier[-1] == collected(module, "-m", "exhaustive")
@@ -119,7 +120,7 @@ def test_jobs_of_a_module_divide_its_cases(tmp_path):
 @pytest.mark.parametrize(
     ("path", "module"),
     [
-        ("coordinator/amends_coordinator/core/guards/outcomes.py", "tests/verification/model/test_guards.py"),
+        ("coordinator/amends_coordinator/core/guards/outcomes.py", "tests/verification/model/test_explore.py"),
         (
             "coordinator/amends_coordinator/ledger/sql/migrations/versions/revision_0010.py",
             "tests/system/compatibility/test_ledger_upgrade.py",

@@ -21,7 +21,8 @@ def main() -> int:
         jobs = plans.everything()
         selection = "--all"
     elif options.part:
-        number, count = options.part
+        part: tuple[int, int] = options.part
+        number, count = part
         jobs = plans.parts(count)[number - 1]
         selection = f"--part {number}/{count}"
     else:

@@ -12,8 +12,7 @@ from tools.ci.imports import all_modules, files_used_by
 SETTINGS = tomllib.loads((CHECKOUT / ".ci" / "stages.toml").read_text("utf-8"))
 BUDGET: dict[str, int] = SETTINGS["budget"]
 
-CORES = 1.7
-"""The processor time that a second of testing has. Tests also wait, so they do not quite fill two cores."""
+CORES = 2
 
 IMPORT_S = 0.1
 """What a job costs even if it has no test, because each worker imports its module."""
@@ -38,6 +37,7 @@ class Job:
         return self.seconds > IMPORT_S
 
 
+@cache
 def stage_job(name: str) -> Job:
     """Return the job of a stage."""
     stage = SETTINGS["stages"][name]

@@ -59,7 +59,7 @@ def _cut(jobs: list[Job], limit_s: float) -> list[list[Job]]:
     for job in jobs:
         if _added_seconds(job, programs) > left_s:
             shares.append([])
-            programs = set()
+            programs = set[str]()
             left_s = limit_s
 
         shares[-1].append(job)

@@ -469,7 +469,7 @@ def _comparable(value: Any, *, is_inner: bool = False) -> Any:
     if isinstance(value, dict):
         return {key: _comparable(item, is_inner=is_inner) for key, item in cast("Values", value).items()}
     if type(value) in (list, tuple):
-        return [_comparable(item, is_inner=is_inner) for item in value]
+        return [_comparable(item, is_inner=is_inner) for item in cast("list[object]", value)]
     if inspect.isroutine(value):
         return value.__qualname__
     if value.__class__.__eq__ is not object.__eq__ or isinstance(value, Enum | type):

@@ -290,7 +290,7 @@ def test_get_unknown_saga(api: SagaApi, runner: CliRunner) -> None:
     assert done.stdout == ""
     assert done.stderr == (
         f"the coordinator at {api.address} refused: no saga has the id nope (SAGA_NOT_FOUND)\n"
-        "List sagas with `amends saga list`.\n"
+        "List sagas with `amends saga list`. Its --key finds one by the key of a signal.\n"
     )
 
 

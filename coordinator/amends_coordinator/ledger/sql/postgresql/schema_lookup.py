@@ -244,7 +244,7 @@ def _choose_after_set(login: _View, current: _View) -> tuple[str, str]:
 
 
 def _history(connection: Connection, ledger: Row[Any]) -> _History:
-    rows: Sequence[Row[Any]] = ()
+    rows: Sequence[Row[*tuple[Any, ...]]] = ()
     if ledger.is_readable:
         node = func.to_jsonb(literal_column("node"))  # An older ledger lacks the columns.
         columns = (func.jsonb_extract_path_text(node, name).label(name) for name in ("login", "application"))
