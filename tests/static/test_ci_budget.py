@@ -49,7 +49,7 @@ def test_every_module_has_a_recorded_duration():
 
 @pytest.mark.parametrize("number", range(1, BUDGET["parts"] + 1))
 def test_part_keeps_to_its_budget(number):
-    assert estimate_s(PARTS[number - 1]) <= BUDGET["run_s"], OVER_BUDGET
+    assert estimate_s(PARTS[number - 1]) <= BUDGET["part_s"], OVER_BUDGET
 
 
 @pytest.mark.parametrize("turn", TURNS)

@@ -57,7 +57,7 @@ def _suites_of(path: str) -> Iterator[list[Job]]:
     tests = [job for job in rotating_jobs() if job.tier]
     if path.endswith(".py"):
         yield [job for job in tests if path in files_used_by(job.name)]
-    else:
+    elif Path(path).name != "README.md":  # Many folders have one, so each has its entry under `suites`.
         yield [job for job in tests if Path(path).name in _file_names_in(job.name)]
 
     for folder, prefixes in SETTINGS["suites"].items():

@@ -148,7 +148,12 @@ async def unclaimed_signal(follow, site, **_):
         return (await saga.receive(scan, key=tracking)).value
 
     await site.node.client.signal(parcel, scan, "depot", key="typo", event_id="1")
-    patterns = (r"^\w{32} +parcel +scan +typo .* unclaimed", "signal kept", "signal discarded")
+    patterns = (
+        r"^\w{32} +parcel +scan +typo .* unclaimed",
+        "signal kept",
+        "signal discarded",
+        "0 signals: 0 discarded",
+    )
     signal_id = digest_of(digest_of("parcel", "scan", "typo"), "1", "*")
     await follow(site.terminal, *patterns, values={"ID": signal_id, "KEY": "TRK1"})
 
