@@ -107,21 +107,29 @@ class Round(dict[str, Counter[str]]):
         return sum(totals[name] for totals in self.values())
 
 
+async def run_waves(order: OneOrder, waves: list[int]) -> None:
+    """Run groups of sagas one after the other. `waves` has the size of each group."""
+    for in_flight in waves:
+        await asyncio.gather(*(order() for _ in range(in_flight)))
+
+
 async def count_round(
     order: OneOrder, counter: ProcessCounter, own: str, pids: Mapping[str, list[int]], folder: Path, waves: list[int]
 ) -> Round:
-    """Run one round. `own` names this process, and `pids` the others. `waves` has the size of each group of sagas."""
+    """Run one round. `own` names this process, and `pids` the others."""
     before = {process: await totals_of(group, folder) for process, group in pids.items()} | {own: counter.totals()}
-    for in_flight in waves:
-        await asyncio.gather(*(order() for _ in range(in_flight)))
+    await run_waves(order, waves)
     after = {own: counter.totals()} | {process: await totals_of(group, folder) for process, group in pids.items()}
     return Round({process: after[process] - before[process] for process in before})
 
 
 async def count_case(
-    case: str, *, in_flight: int, rounds: int, postgres: bool, source: Path | None
+    case: str, *, in_flight: int, rounds: int, postgres: bool, source: Path | None, quick: bool
 ) -> tuple[Round, int]:
-    """Return the cheapest round of a case, and the statements of a lone saga. A further, first round is a warm-up."""
+    """Return the cheapest round of a case, and the statements of a lone saga.
+
+    With `quick`, the first round that stays within the recorded counts is returned instead.
+    """
     with tempfile.TemporaryDirectory(prefix="cost-", dir=scratch()) as folder:
         python_path = f"{source}/sdk{os.pathsep}{source}/coordinator" if source else ""
         async with running(launcher=("benchmarks.counter", folder), python_path=python_path) as testbed:
@@ -146,10 +154,18 @@ async def count_case(
                     del pids["participant"]  # The worker serves its steps.
                 order = ORDERS[case](node.clients[0])
 
+            await run_waves(order, [in_flight] * WAVES)  # Nothing is counted yet, so this warm-up is fast.
             count = partial(count_round, order, counter, own, pids, Path(folder))
-            counted = [await count([in_flight] * WAVES) for _ in range(rounds + 1)]
+            counted: list[Round] = []
+            for _ in range(rounds):
+                latest = await count([in_flight] * WAVES)
+                if quick and not excesses(figures_of(case, latest, in_flight * WAVES), read_record()):
+                    counted = [latest]
+                    break
+                counted.append(latest)
+
             alone = [await count([1]) for _ in range(LONE_SAGAS)]
-    return min(counted[1:], key=Round.bytecodes), min(each.total("statements") for each in alone)
+    return min(counted, key=Round.bytecodes), min(each.total("statements") for each in alone)
 
 
 def figures_of(case: str, counted: Round, sagas: int) -> Figures:
@@ -172,6 +188,11 @@ def print_functions(counted: Round, sagas: int, limit: int) -> None:
             calls = totals[f"calls\t{file}\t{name}"]
             short = re.sub(r".*/(amends_coordinator|sdk|site-packages|python3\.\d+)/", "", file)
             print(f"{process} {totals[key] / sagas:7.0f} {calls / sagas:6.1f} {short}:{name}")
+
+
+def read_record() -> Figures:
+    recorded: Figures = json.loads(RECORD.read_text())
+    return recorded
 
 
 def limits_of(figures: Figures) -> Figures:
@@ -218,7 +239,9 @@ def main() -> None:
     parser.add_argument("--postgres", action="store_true", help="keep the ledger in PostgreSQL")
     parser.add_argument("--source", type=Path, help="another checkout, for the coordinator and the participants")
     parser.add_argument("--functions", type=int, default=0, help="list this many functions of each process")
-    parser.add_argument("--record", action="store_true", help="store the counts as the new limits")
+    purpose = parser.add_mutually_exclusive_group()
+    purpose.add_argument("--quick", action="store_true", help="end a case at its first round within the limits")
+    purpose.add_argument("--record", action="store_true", help="store the counts as the new limits")
     options = vars(parser.parse_args())
     cases, functions, record = options.pop("case") or CASES, options.pop("functions"), options.pop("record")
     check_names()
@@ -236,7 +259,7 @@ def main() -> None:
     others_share = (others_s - others_before_s) / (machine_s - machine_before_s)
     publish("bench-cost", figures)
 
-    recorded = json.loads(RECORD.read_text())
+    recorded = read_record()
     is_standard = all(options[name] == parser.get_default(name) for name in ("in_flight", "postgres", "source"))
     if record and others_share > BUSY_SHARE:
         sys.exit(f"the machine is too busy for --record, because other programs used {others_share:.0%} of it")
