@@ -1,6 +1,5 @@
 """The rows of the table in docs/reference/limits.md, with their numbers from the code."""
 
-from amends._definition import ticks
 from amends._payloads import sizes, value_types
 from amends._protocol import batching, long_steps, metadata
 from amends._protocol.definitions import child_sagas, step_forms, waits
@@ -16,9 +15,9 @@ from amends_coordinator.core import text
 from amends_coordinator.core.model import growing_saga, locks, plan, saga
 from amends_coordinator.definitions.bindings import targets
 from amends_coordinator.definitions.protobuf import fields
-from amends_coordinator.definitions.schedules import MAX_CATCH_UP
 from amends_coordinator.definitions.validation import counts, durations, flow, step_order
 from amends_coordinator.engine.memory import size_limits
+from amends_coordinator.engine.schedules.rules import MAX_QUEUE
 from amends_coordinator.grpc_api import (
     errors,
     response_size,
@@ -167,9 +166,8 @@ ROWS = (
         "The message is cut and entries are dropped",
     ),
     ("**Schedules**", "", ""),
-    ("Keys that `for_each` lists", f"{ticks.MAX_KEYS:,}", "The tick's run fails"),
-    ("Missed ticks that `catch_up` starts", f"{MAX_CATCH_UP:,}", "Older ones stay missed"),
-    ("Periods in one backfill", f"{MAX_CATCH_UP:,}", "The request is refused"),
+    ("Missed ticks that `catch_up` starts", f"{MAX_QUEUE:,}", "Older ones stay missed"),
+    ("Periods in one backfill", f"{MAX_QUEUE:,}", "The request is refused"),
     ("**API**", "", ""),
     (
         "A request",

@@ -36,7 +36,7 @@ OTHER_WARNINGS = {
     "amends_coordinator/auth/jwts.py": 1,
     "amends_coordinator/bootstrap.py": 3,
     "amends_coordinator/calls/tls.py": 1,
-    "amends_coordinator/grpc_api/scheduler.py": 1,
+    "amends_coordinator/engine/schedules/scheduler.py": 2,
     "amends_coordinator/ledger/sql/connection.py": 1,
     "amends_coordinator/ledger/sql/ledger.py": 2,
     "amends_coordinator/ledger/sql/postgresql/frozen_sessions.py": 1,
