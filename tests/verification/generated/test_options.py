@@ -57,6 +57,7 @@ EXEMPT = {
             "Step.is_sleep",
             "Step.continues_on_timeout",
             "SagaClient.list",
+            "SagaClient.count",
             "SagaClient.watch",
             "Saga.method",
             "SagaHandle.child",
@@ -66,6 +67,7 @@ EXEMPT = {
             "SagaHandle.step_response",
         ),
     ),
+    "it sends the command of `SagaClient.abort` for each saga of a list": ("SagaClient.abort_all",),
     "it is `collect` with the identity function": ("ForEach.responses",),
     "they configure the connection, which a rehearsal does not have": ("SagaClient.__init__",),
     "the SDK creates these objects": (
