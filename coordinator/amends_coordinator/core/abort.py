@@ -46,14 +46,19 @@ def abort_changes(now: Instant) -> dict[str, object]:
     return {"abort_requested": True, "due_time": now, "updated_time": now, "progress_time": now}
 
 
-def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
-    """Return the saga after an abort request, or None if the request is refused. An earlier failure is kept (S8)."""
-    verdict = judge_abort(
+def verdict_of(saga: Saga) -> AbortVerdict:
+    """Decide an abort request for a loaded saga."""
+    return judge_abort(
         saga.state,
         abort_requested=saga.abort_requested,
         point_of_no_return_passed=saga.point_of_no_return_passed,
         is_client_driven=saga.is_opened,
     )
+
+
+def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
+    """Return the saga after an abort request, or None if the request is refused. An earlier failure is kept (S8)."""
+    verdict = verdict_of(saga)
     if verdict is AbortVerdict.STOP:
         return replace(saga, failure=saga.failure or failure, **abort_changes(failure.time))
     if verdict is AbortVerdict.RECORD:

@@ -36,6 +36,7 @@ from amends_coordinator.grpc_api.mapping import (
     write_with_dead_letters,
 )
 from amends_coordinator.grpc_api.message_budget import CAPACITY_BYTES, MessageBudget
+from amends_coordinator.grpc_api.offers import saga_offers
 from amends_coordinator.grpc_api.read_queue import ReadQueue, version_key
 from amends_coordinator.grpc_api.response_size import (
     BATCH_BYTES,
@@ -64,6 +65,7 @@ class SagaReader:
     """See saga_service.proto for each method's contract."""
 
     def __init__(self, dependencies: ApiDependencies) -> None:
+        self._api = dependencies
         self._runner = dependencies.runner
         self._sampling = dependencies.settings.sampling
         self._ledger = dependencies.ledger
@@ -95,6 +97,9 @@ class SagaReader:
         related_part += await self._child_lock_part(stored.saga)
         if await given_up_ids(self._ledger, [stored.saga]):
             related_part += _GIVEN_UP_PART
+        if request.with_offers:
+            offers = await saga_offers(self._api, stored)
+            related_part += pb.GetSagaResponse(saga=saga_pb2.Saga(offers=offers)).SerializeToString()
         limit_bytes = self._limit_bytes(context) - len(related_part)
         _, data = await self._encode(stored, definition, limit_bytes, request.allow_outline)
         reservation.start_sending()
