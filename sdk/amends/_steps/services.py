@@ -14,6 +14,7 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, Service
 
 from amends._definition.decorators.python_steps import COMPENSATE, FunctionStep, MethodStep
 from amends._definition.decorators.saga_functions import SagaFunction
+from amends._definition.schedules import check_namesakes
 from amends._definition.services import Service
 from amends._network.grpc_handlers import Register, generic_handlers
 from amends._payloads.protos.descriptors import unknown_methods
@@ -103,8 +104,14 @@ def function_services(services: Iterable[Service], servicer: object = None) -> l
 
 
 def saga_functions_of(services: Iterable[ServedService]) -> list[SagaFunction[Any, Any]]:
-    """Return each saga function once, although a service is listed under each of its aliases."""
-    return list(dict.fromkeys(function for service in services for function in service.saga_functions))
+    """Return each saga function once, although a service is listed under each of its aliases.
+
+    Raises:
+        DefinitionError: One service's saga takes the name of another's schedule.
+    """
+    functions = list(dict.fromkeys(function for service in services for function in service.saga_functions))
+    check_namesakes(functions)
+    return functions
 
 
 def descriptors_of(services: Collection[ServedService]) -> descriptor_pb2.FileDescriptorSet:

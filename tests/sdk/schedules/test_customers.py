@@ -1,0 +1,146 @@
+"""A client puts and deletes the schedule of one key. The rehearsals begin at midnight UTC on 1 January 2100."""
+
+import asyncio
+from datetime import date, datetime, timedelta
+from typing import Annotated
+from uuid import UUID
+
+import pytest
+from pydantic import Field
+
+from amends import DefinitionError, InvalidRequestError, RunningSaga, Schedule, Service, WrongMessageError, current_step
+from amends.testing import Rehearsal, run
+
+pytestmark = pytest.mark.virtual_time
+
+HOUR = timedelta(hours=1)
+HOUR_S = 3_600
+DAILY = Schedule("0 8 * * *", "UTC")
+
+mail = Service("schedules.Mail", barrier=False)
+sent = []
+
+
+@mail.step
+async def send(customer: str, tick: datetime) -> None:
+    sent.append((customer, f"{tick:%H:%M} {tick.tzinfo}", current_step().header("x-tenant")))
+
+
+@mail.saga(timeout=HOUR)
+async def digest(saga: RunningSaga, customer: Annotated[str, Field(pattern="^[a-z]+$")], tick: datetime) -> None:
+    await saga.retriable(send(customer, tick))
+
+
+@mail.saga(timeout=HOUR)
+async def invoice(saga: RunningSaga, number: int) -> None: ...
+
+
+@mail.saga(timeout=HOUR)
+async def export(saga: RunningSaga, account: UUID, day: date) -> None: ...
+
+
+@mail.saga(timeout=HOUR)
+async def newsletter(saga: RunningSaga, day: date, language: str = "en") -> None: ...
+
+
+def saga_ids_after(story):
+    async def main():
+        async with Rehearsal({"mail": [mail]}, schedules=True) as rehearsal:
+            await story(rehearsal.client)
+            return sorted([saga.saga_id async for saga in rehearsal.client.list()])
+
+    sent.clear()
+    return run(main, longest=timedelta(days=10))
+
+
+def test_each_customer_has_its_own_expression_zone_and_metadata():
+    async def story(client):
+        await client.put_schedule(digest, "acme", Schedule("0 8 * * *", "Europe/Berlin"), metadata={"x-tenant": "a"})
+        await client.put_schedule("digest", "bolt", Schedule("30 18 * * *", "Asia/Tokyo"))
+        await asyncio.sleep(24 * HOUR_S)
+
+    assert saga_ids_after(story) == ["digest-2100-01-01-acme", "digest-2100-01-01-bolt"]
+    assert sent == [("acme", "08:00 Europe/Berlin", "a"), ("bolt", "18:30 Asia/Tokyo", None)]
+
+
+def test_key_may_be_an_int_or_a_uuid():
+    async def story(client):
+        await client.put_schedule(invoice, 0, DAILY)
+        await client.put_schedule(export, UUID(int=7), DAILY)
+        await asyncio.sleep(24 * HOUR_S)
+
+    assert saga_ids_after(story) == [f"export-2100-01-01-{UUID(int=7)}", "invoice-2100-01-01-0"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "ticks"),
+    [
+        ("0 8 * * *", "0 9 * * *", ["08:00 UTC"]),
+        ("0 9 * * *", "0 8 * * *", ["08:00 UTC"]),
+        ("0 8,20 * * *", "0 9,21 * * *", ["08:00 UTC", "21:00 UTC"]),
+        ("0 9,21 * * *", "0 8,20 * * *", ["08:00 UTC", "20:00 UTC"]),
+        ("0 8 * * *", "0 8 * * *", ["08:00 UTC"]),
+    ],
+)
+def test_change_at_half_past_eight_repeats_no_period_and_loses_none(old, new, ticks):
+    async def story(client):
+        await client.put_schedule(digest, "acme", Schedule(old, "UTC"))
+        await asyncio.sleep(8.5 * HOUR_S)
+        await client.put_schedule(digest, "acme", Schedule(new, "UTC"))
+        await asyncio.sleep(15 * HOUR_S)
+
+    saga_ids_after(story)
+
+    assert [tick for _, tick, _ in sent] == ticks
+
+
+def test_deleted_schedule_stops_and_does_not_catch_up_when_it_returns():
+    daily = Schedule("0 8 * * *", "UTC", catch_up=timedelta(days=7))
+
+    async def story(client):
+        await client.put_schedule(digest, "acme", daily)
+        await asyncio.sleep(12 * HOUR_S)
+        assert await client.delete_schedule(digest, "acme")
+        assert not await client.delete_schedule(digest, "acme")
+
+        await asyncio.sleep(48 * HOUR_S)
+        await client.put_schedule(digest, "acme", daily)
+        await asyncio.sleep(24 * HOUR_S)
+
+    assert saga_ids_after(story) == ["digest-2100-01-01-acme", "digest-2100-01-04-acme"]
+
+
+def test_function_that_no_worker_has_registered_yet_gets_its_schedule():
+    later = Service("schedules.Later")
+
+    @later.saga(timeout=HOUR)
+    async def remind(saga: RunningSaga, customer: str) -> None: ...
+
+    async def story(client):
+        await client.put_schedule(remind, "acme", DAILY)
+        assert await client.delete_schedule(remind, "acme")
+
+    assert saga_ids_after(story) == []
+
+
+@pytest.mark.parametrize(
+    ("saga", "key", "schedule", "error"),
+    [
+        (newsletter, "acme", DAILY, DefinitionError),
+        (send, "acme", DAILY, DefinitionError),
+        (digest, "acme", "0 8 * * *", DefinitionError),
+        (digest, "acme", Schedule("@daily", "UTC", for_each=send), DefinitionError),
+        (digest, None, DAILY, InvalidRequestError),
+        (digest, "", DAILY, InvalidRequestError),
+        (digest, "ACME", DAILY, WrongMessageError),
+        (invoice, "acme", DAILY, WrongMessageError),
+        ("invoice", "acme", DAILY, InvalidRequestError),
+    ],
+)
+def test_schedule_that_could_never_run_is_refused(saga, key, schedule, error):
+    async def story(client):
+        with pytest.raises(error):
+            await client.put_schedule(saga, key, schedule)
+        await asyncio.sleep(24 * HOUR_S)
+
+    assert saga_ids_after(story) == []
