@@ -1,86 +1,112 @@
-"""Three real schedulers and registries start one schedule, under the faults of `simulation.py` and deployments.
+"""Three nodes run one schedule through deployments and the faults of `simulation.py`. `periods.py` has the rules.
 
-Deployments add the schedule, change its expression and remove it. Replicas of any older code restart meanwhile. S9: a
-period starts at most once, never early, and only if some deployed code has it. L1: any other period is in the timetable
-without a saga, which is how it is reported as missed. With `catch_up`, none stays missed.
+A deployment adds the schedule, changes its expression and its function, reverts to earlier code, and at last removes
+it. It replaces the workers one at a time or with a gap, and a replica of any earlier code may restart meanwhile. A web
+process of the same participant lacks the scheduled service, and another participant has a schedule of the same name.
+The ledger may be restored from a backup that lacks some periods and a deployment.
+
+Workers and the operator use the real servicers. Each worker sends the requests that the SDK's does.
 """
 
 import asyncio
-from collections import Counter
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from math import inf
-from unittest.mock import patch
+from datetime import timedelta
+from types import SimpleNamespace
 
-from amends.v1.schedule_options_pb2 import schedules
+from structlog.testing import capture_logs
+
+from amends.v1.operator_service_pb2 import ListSchedulesRequest, ReleaseHoldRequest
+from amends.v1.registry_service_pb2 import DeregisterParticipantRequest
 from amends_coordinator.core.model.commands import CommandRefusedError
 from amends_coordinator.core.model.growing_saga import EndRun, RunOutput
-from amends_coordinator.definitions.compiled import parse_definition
-from amends_coordinator.engine.registry.announcements import Announcement
+from amends_coordinator.engine.registry.errors import RegistryError
 from amends_coordinator.engine.registry.registry import Registry
-from amends_coordinator.grpc_api import scheduler
-from amends_coordinator.grpc_api.known_definitions import KnownDefinitions
-from amends_coordinator.ports.ledger import LedgerError
-from amends_coordinator.ports.ledger.defaults import DefaultVersion
-from tests.verification.model.simulation.node import Node
+from amends_coordinator.grpc_api.dependencies import ApiDependencies, ApiSettings
+from amends_coordinator.grpc_api.servicers.reading import SagaReader
+from amends_coordinator.grpc_api.servicers.registry_service import RegistryService
+from amends_coordinator.grpc_api.servicers.saga_service import SagaService
+from amends_coordinator.grpc_api.servicers.schedules import ScheduleService
+from amends_coordinator.grpc_api.servicers.starting import StartHandler
+from amends_coordinator.grpc_api.validation import InvalidRequestError
+from amends_coordinator.ports.ledger import NodeFencedError
+from tests.verification.model.simulation.node import LEASE_S, Node
+from tests.verification.model.simulation.periods import ScheduledWorld, Worker
+from tests.verification.model.simulation.scheduled_code import (
+    NAME,
+    NAMESAKE,
+    WEB_PROCESS,
+    Expression,
+    Release,
+    registrations,
+)
 from tests.verification.model.simulation.scheduler import ProcessLoop
 from tests.verification.model.simulation.simulation import NODES, Report, Simulation, shut_down
 from tests.verification.model.simulation.workload import Workload
-from tests.verification.model.simulation.world import World
 
-INTERVALS_MIN = (1, 2, 3)
-RELEASE_S = 150
-QUIET_S = 130
+EXPRESSIONS = {1: (Expression(1), Expression(2), Expression(3)), 2: (Expression(2), Expression(2, offset_min=1))}
+"""By the length of a period. The second pair ticks equally often, so a deployment only moves each period's tick."""
+DEPLOYMENT_COUNT = 3
+RELEASE_S = 120
+QUIET_S = 270
 LONG_OUTAGE_S = 200
-LEASE_US = 86_400_000_000
-
-
-@dataclass
-class Release:
-    """The ledger's times before its first instance registers, after that, and when the next one has taken over."""
-
-    interval_min: int | None
-    begin_s: float
-    live_s: float = inf
-    end_s: float = inf
+LONGEST_GAP_S = 150
+PARTICIPANT_LEASE_S = 90
+POLL_S = 30
+SETTLING_POLLS = 4
+CONTEXT = SimpleNamespace(peer=lambda: "simulation", invocation_metadata=tuple)
 
 
 def simulate_schedules(seed: int) -> Report:
     async def main():
-        return await ScheduleSimulation(World(seed, fencing=True)).run()
+        return await ScheduleSimulation(ScheduledWorld(seed)).run()
 
-    # The simulated function's input is no tick, and a warning for each fault would fill the output.
-    with (
-        asyncio.Runner(loop_factory=ProcessLoop) as runner,
-        patch.object(scheduler, "_input", lambda *_: b""),
-        patch.object(scheduler, "_log"),
-    ):
+    # A warning for each fault would fill the output.
+    with asyncio.Runner(loop_factory=ProcessLoop) as runner, capture_logs():
         return runner.run(main())
 
 
 class SchedulingNode(Node):
+    """A node with a registry, a scheduler and servicers."""
+
+    memory_limits = ({"sweep_interval_s": 3.0},)  # Idle sweeps are most of a seed's cost.
+
     def __init__(self, world, node_id):
         super().__init__(world, node_id)
         clock = self.engine._context.clock
-        self.registry = Registry(ledger=self.ledger, clock=clock, telemetry=self.telemetry, lease_us=LEASE_US)
-        definitions = KnownDefinitions(ledger=self.ledger, catalog=Workload().catalog)
-        self.scheduler = scheduler.Scheduler(
-            registry=self.registry,
-            ledger=self.ledger,
+        lease_us = PARTICIPANT_LEASE_S * 1_000_000
+        self._api = ApiDependencies(
+            settings=ApiSettings(ledger_name="simulation", payload_limit_bytes=1 << 20),
             runner=self.engine,
-            definitions=definitions,
+            commands=self.engine.commands,
+            waits=self.engine.waits,
+            ledger=self.ledger,
+            registry=Registry(ledger=self.ledger, clock=clock, telemetry=self.telemetry, lease_us=lease_us),
+            statics=None,
+            catalog=Workload().catalog,
             clock=clock,
-            delete_after_s=0,
+            telemetry=self.telemetry,
+            warn_of_step=lambda _: None,
         )
+        self.sagas = SagaService(self._api, SagaReader(self._api), StartHandler(self._api))
+        self.registry = RegistryService(self._api)
+        self.operator = ScheduleService(self._api, self.sagas.keys)
+
+    async def _open(self):
+        await super()._open()
+        if self._world.starts_held:
+            await self.engine.commands.hold_after_restore()
+            self._world.note_held()
+        await self._api.registry.open()
         self.spawn(self._schedule())
 
     async def _schedule(self):
-        while not self.serving:  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(0.5)
-        with suppress(LedgerError):  # The node is fenced.
-            await asyncio.gather(self.registry.follow(2), self.scheduler.run(longest_sleep_s=10))
+        try:
+            await asyncio.gather(self._api.registry.follow(5), self._api.scheduler.run(longest_sleep_s=10))
+        except NodeFencedError:
+            pass
+        except Exception as error:  # noqa: BLE001 - reported as a violation
+            self._world.require(False, f"the scheduler of {self.id} failed: {error!r}")
 
 
 class ScheduleSimulation(Simulation):
@@ -88,130 +114,171 @@ class ScheduleSimulation(Simulation):
 
     def __init__(self, world):
         super().__init__(world)
-        self._function = Workload().function
         self._catch_up = self.random.choice((None, timedelta(days=1)))
         self._releases = []
-        self._instances = []
-        world.store.default_versions[self._function.name] = DefaultVersion(self._function.version, "")
         world.on_launch = lambda launch: world.network.spawn(self._end_run(launch))
 
     async def run(self):
         world = self.world
         for index in range(NODES):
             world.network.spawn(self._keep_running(f"n{index}"))
+        watchers = [world.network.spawn(watcher) for watcher in (world.watch_workers(), self._watch_schedule())]
+
         try:
-            await self._deploy(None)
-            for interval_min in self.random.sample(INTERVALS_MIN, 2):
-                faults = [self._inject() for _ in range(3)]
-                await asyncio.gather(self._deploy(interval_min), *faults)
-                await self._serve()
+            await self._deploy(self._new_release(None))
+            for number in range(DEPLOYMENT_COUNT):
+                await self._live_through_a_release(is_first=number == 0)
 
             world.faulty = False
+            # A namesake may take the name once its owner has removed the schedule.
+            await self._stop_workers([worker for worker in world.workers if worker.release == NAMESAKE])
             await asyncio.sleep(QUIET_S)
-            self._check_periods()
-            await self._deploy(None)
-            await asyncio.sleep(QUIET_S)
-            self._check_sagas()
-            unfinished = [saga.id for saga in self._sagas().values() if not saga.state.ended]
+            await self._deploy(self._new_release(None))
+            await asyncio.sleep(RELEASE_S)
+
+            for task in (*watchers, *(worker.task for worker in world.workers)):
+                if task.done():
+                    task.result()
+            world.check_periods(catches_up=self._catch_up is not None)
+            unfinished = [key for key, record in world.store.records.items() if not record.stored.saga.state.ended]
             return Report(world.violations[:], unfinished, dict(world.counts), world.trace[:])
         finally:
             await shut_down(self.nodes)
 
-    async def _serve(self):
-        if self.world.chance(0.3):
-            self.world.outage_until_s = self.world.time() + LONG_OUTAGE_S
+    async def _live_through_a_release(self, *, is_first):
+        world = self.world
+        backup = world.back_up() if not is_first and world.chance(0.3) else None
+        await asyncio.gather(self._deploy(self._next_release()), self._inject(), self._inject())
+
+        if world.chance(0.2):
+            world.outage_until_s = world.time() + LONG_OUTAGE_S
             await asyncio.sleep(LONG_OUTAGE_S)
         for _ in range(RELEASE_S // 30):
             await asyncio.gather(asyncio.sleep(30), self._inject())
+
+        for kind, release in (("web_process", WEB_PROCESS), ("namesake", NAMESAKE)):
+            if not world.counts[kind] and world.chance(0.3):
+                world.record(kind)
+                self._start_worker(release)
+        if backup is not None:
+            await self._restore(backup)
+
+    def _new_release(self, expression):
+        release = Release(
+            expression=expression,
+            catch_up=self._catch_up,
+            takes_tick=self.random.random() < 0.5,
+            timeout=timedelta(hours=1 + len(self._releases)),
+        )
+        self._releases.append(release)
+        return release
+
+    def _next_release(self):
+        scheduled = [release for release in self._releases if release.expression]
+        if len(scheduled) > 1 and self.world.chance(0.6):
+            self.world.record("revert")
+            return scheduled[-2]
+
+        expression = self.random.choice(EXPRESSIONS[self.world.period_min])
+        if scheduled and expression != scheduled[-1].expression:
+            self.world.record("changed_expression" if self.world.period_min == 1 else "moved_tick")
+        return self._new_release(expression)
+
+    async def _deploy(self, release):
+        world = self.world
+        world.record("deployment", str(release))
+        old = [worker for worker in world.workers if worker.release in self._releases]
+
+        if old and world.chance(0.3):
+            world.record("gap_without_workers")
+            await self._stop_workers(old)
+            await asyncio.sleep(self.random.uniform(0, LONGEST_GAP_S))
+        self._start_worker(release)
+
+        await asyncio.sleep(self.random.uniform(1, 10))
+        if old and world.chance(0.3):
+            replica = self._start_worker(self.random.choice(old).release)
+            world.record("old_replica", str(replica.release))
+            old.append(replica)
+        await asyncio.sleep(self.random.uniform(1, 20))
+        await self._stop_workers(old)
+
+    async def _restore(self, backup):
+        """Follow the restore guide. The workers keep running."""
+        world = self.world
+        world.record("restore")
+        for node in self.nodes:
+            node.exit()
+        world.restore(backup)
+        world.outage_until_s = world.time() + self.random.uniform(0, 60)
+
+        await self._pick_node()
+        await asyncio.sleep(self.random.uniform(3 * LEASE_S, 60))
+        request = ReleaseHoldRequest(scope="SCOPE_EVERYTHING", reason="compared")
+        await self._call(lambda node: node.operator.ReleaseHold(request, CONTEXT))
+
+    def _start_worker(self, release):
+        world = self.world
+        worker = Worker(release, f"instance-{len(world.workers)}", live_s=world.time())
+        worker.task = world.network.spawn(self._run_worker(worker))
+        world.workers.append(worker)
+        return worker
+
+    async def _stop_workers(self, workers):
+        for worker in workers:
+            worker.stopping.set()
+        await asyncio.gather(*(worker.task for worker in workers))
+
+    async def _run_worker(self, worker):
+        request, definitions = deepcopy(registrations(worker.release))
+        request.instance.instance_id = worker.instance_id
+        request.instance.address = "worker:1"
+
+        await asyncio.gather(self._renew(worker, request), *map(self._register_definition, definitions))
+        leaving = DeregisterParticipantRequest(name=request.name, instance_id=worker.instance_id)
+        await self._call(lambda node: node.registry.DeregisterParticipant(leaving, CONTEXT))
+
+    async def _renew(self, worker, request):
+        refusals = (InvalidRequestError, RegistryError) if worker.release == NAMESAKE else ()
+        while not worker.stopping.is_set():
+            with suppress(*refusals):
+                await self._call(lambda node: node.registry.RegisterParticipant(request, CONTEXT))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(worker.stopping.wait(), PARTICIPANT_LEASE_S / 3)
+
+    async def _register_definition(self, request):
+        await self._call(lambda node: node.sagas.RegisterSagaDefinition(request, CONTEXT))
 
     async def _end_run(self, launch):
         with suppress(CommandRefusedError):
             end = EndRun(launch.attempt, RunOutput(b""))
             await self._request(lambda engine: engine.added_steps.submit(launch.saga_id, end))
 
-    def _now_s(self):
-        return self.world.instant(self.world.clock_offset_s) / 1e6
-
-    def _sagas(self):
-        return {saga_id: record.stored.saga for saga_id, record in self.world.store.records.items()}
-
-    async def _deploy(self, interval_min):
-        self.world.record("deployment", f"every {interval_min} min")
-        old = self._releases[:]
-        release = Release(interval_min, self._now_s())
-        self._releases.append(release)
-        instance = await self._register(interval_min)
-        release.live_s = self._now_s()
-
-        if old and self.random.random() < 0.5:
-            self.world.record("old_replica")
-            await self._register(self.random.choice(old).interval_min)
-        await asyncio.sleep(self.random.uniform(0, 20))
-        for other in self._instances:
-            if other != instance:
-                await self._in_registry(lambda registry, other=other: registry.withdraw("worker", other))
-        await self._register(interval_min, instance)
-        for earlier in old[-1:]:
-            earlier.end_s = self._now_s()
-
-    async def _register(self, interval_min, instance=None):
-        """Start an instance, or renew the given one."""
-        service_name = Workload().catalog.plan(self._function).steps[0].action.method.partition("/")[0]
-        files = deepcopy(parse_definition(self._function).descriptors)
-        (service,) = [each for file in files.file for each in file.service if service_name.endswith(f".{each.name}")]
-        if interval_min:
-            options = {"cron": f"*/{interval_min} * * * *", "zone": "UTC", "catch_up": self._catch_up}
-            service.options.Extensions[schedules].add(name="tick", definition=self._function.name, **options)
-
-        if instance is None:
-            instance = f"worker-{len(self._instances)}"
-            self._instances.append(instance)
-        announcement = Announcement(
-            participant="worker",
-            services=(service_name,),
-            descriptors=files,
-            instance_id=instance,
-            address="worker:0",
-            capacity=0,
-        )
-        await self._in_registry(lambda registry: registry.announce(announcement))
-        return instance
-
-    async def _in_registry(self, send):
-        await self._request(lambda engine: send(next(node.registry for node in self.nodes if node.engine is engine)))
-
-    def _check_periods(self):
-        """Check each tick that one release has had for certain, against every node's timetable."""
+    async def _watch_schedule(self):
+        """Read the list as an operator does. It must report missed periods, and show the live code's expression."""
         world = self.world
-        now_s = self._now_s()
-        sagas = self._sagas()
-        certain = []
-        for release, later in zip(self._releases, [*self._releases[1:], Release(None, now_s - 30)], strict=True):
-            certain += _ticks(release.interval_min, release.live_s, later.begin_s)
+        wrong_count = 0
+        while True:
+            await asyncio.sleep(POLL_S)
+            listed = await self._call(lambda node: node.operator.ListSchedules(ListSchedulesRequest(), CONTEXT))
+            shown = None
+            for status in listed.schedules:
+                shown = status.cron or None
+                for period in status.recent_periods:
+                    if period.missed:
+                        world.note_missed(period.saga_id)
 
-        for node in (node for node in self.nodes if node.serving):
-            listed = {period.saga_id for period in node.scheduler.schedules()["tick"].timetable.periods(0, now_s)}
-            for saga_id in certain:
-                world.require(saga_id in listed, f"L1: {node.id} does not know the period {saga_id}")
-        for saga_id in certain:
-            world.record("period_started" if saga_id in sagas else "period_missed", saga_id)
-            may_be_missed = self._catch_up is None and saga_id != certain[-1]
-            world.require(saga_id in sagas or may_be_missed, f"L1: the period {saga_id} has not started")
+            live = {release.expression for release in world.live_releases()}
+            expression = next(iter(live), None)
+            if len(live) != 1:
+                wrong_count = 0
+            elif shown == (expression and str(expression)):
+                wrong_count = 0
+                world.note_settled(expression)
+            else:
+                wrong_count += 1
+                world.require(wrong_count != SETTLING_POLLS, f"L1: {NAME} has {shown}, and live code has {expression}")
 
-    def _check_sagas(self):
-        require = self.world.require
-        possible = {}
-        for release in self._releases[:-1]:
-            possible |= _ticks(release.interval_min, release.begin_s - 60, release.end_s)
-        for saga in self._sagas().values():
-            require(saga.id in possible, f"S9: no deployed code has the period {saga.id}")
-            require(saga.created_time >= possible.get(saga.id, 0) * 1e6, f"S9: {saga.id} has started early")
-        for saga_id, count in Counter(name for node in self.nodes for name in node.telemetry.started).items():
-            require(count == 1, f"S9: {saga_id} has started {count} times")
-
-
-def _ticks(interval_min, after_s, until_s):
-    """Return the time of each tick by its saga id, without the product's arithmetic."""
-    times_s = range(int(after_s) + 1, int(until_s))
-    ticks_s = (time_s for time_s in times_s if interval_min and time_s % (60 * interval_min) == 0)
-    return {f"tick-{datetime.fromtimestamp(time_s, UTC):%Y-%m-%dT%H%MZ}": time_s for time_s in ticks_s}
+    async def _call(self, send):
+        """Like `_request`, for a function of the node."""
+        return await self._request(lambda engine: send(next(node for node in self.nodes if node.engine is engine)))
