@@ -36,7 +36,6 @@ OTHER_WARNINGS = {
     "amends_coordinator/auth/jwts.py": 1,
     "amends_coordinator/bootstrap.py": 3,
     "amends_coordinator/calls/tls.py": 1,
-    "amends_coordinator/engine/schedules/scheduler.py": 2,
     "amends_coordinator/ledger/sql/connection.py": 1,
     "amends_coordinator/ledger/sql/ledger.py": 2,
     "amends_coordinator/ledger/sql/postgresql/frozen_sessions.py": 1,
@@ -45,7 +44,7 @@ OTHER_WARNINGS = {
     "amends_coordinator/node.py": 4,
     "amends_coordinator/participants_file.py": 2,
     "amends_coordinator/telemetry/exporters.py": 2,
-    "amends_coordinator/telemetry/logs.py": 11,
+    "amends_coordinator/telemetry/logs.py": 12,
 }
 """How many places in each file log a warning without `emit`. Each reports an outage, a failed call or an operator's
 event. A warning about a user's program belongs in the catalogue, and not in this list."""

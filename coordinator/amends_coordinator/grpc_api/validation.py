@@ -19,6 +19,7 @@ from amends_coordinator.definitions.validation.counts import TOO_MANY_ENTRIES, h
 from amends_coordinator.definitions.validation.durations import has_valid_nanos, readable
 
 NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
+SCHEDULE_ID = re.compile(NAME.pattern + r"(/[A-Za-z0-9._~-]{1,48})?")
 VERSION = re.compile(r"[0-9a-f]{16}")
 FULL_NAME = re.compile(r"(?=.{1,255}\Z)[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*")
 ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9]([A-Za-z0-9._-]{0,252}[A-Za-z0-9])?):(?P<port>[0-9]{1,5})")
@@ -236,9 +237,9 @@ class Checks:
         name, _, version = text.partition("/")
         return instant, name, DefinitionVersion(version)
 
-    def name_page_token(self, path: str, token: str) -> str:
+    def name_page_token(self, path: str, token: str, form: re.Pattern[str] = NAME) -> str:
         name = _decoded(token)
-        if token and not NAME.fullmatch(name):
+        if token and not form.fullmatch(name):
             self.fault(path, _BAD_PAGE)
         return name
 

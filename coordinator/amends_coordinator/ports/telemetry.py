@@ -89,6 +89,14 @@ class Telemetry(Protocol):
         """A participant's row is corrupt. It is ignored until it registers again."""
         ...
 
+    def periods_missed(self, schedule: str, saga_ids: Sequence[str], *, has_key: bool) -> None:
+        """A function's schedule, or that of one of its keys, gave up these periods, oldest first."""
+        ...
+
+    def schedule_failed(self, schedule_id: str, error: BaseException) -> None:
+        """A schedule's row is corrupt, or its saga did not start. The id is empty if a whole pass failed."""
+        ...
+
     def participant_left(self, participant: str, instance_id: str) -> None:
         """An instance deregistered. An expired lease is not reported."""
         ...

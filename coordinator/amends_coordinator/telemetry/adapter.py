@@ -1,6 +1,6 @@
 """The telemetry adapter that adds metrics and traces to logging."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.ids import Instant
@@ -52,6 +52,12 @@ class ExportingTelemetry:
         self.participant_announced = inner.participant_announced
         self.participant_unreadable = inner.participant_unreadable
         self.participant_left = inner.participant_left
+        self.schedule_failed = inner.schedule_failed
+
+    def periods_missed(self, schedule: str, saga_ids: Sequence[str], *, has_key: bool) -> None:
+        self._inner.periods_missed(schedule, saga_ids, has_key=has_key)
+        if has_key:  # A gauge has the periods of declared schedules.
+            self._safely(self._metrics.key_periods_missed, schedule, len(saga_ids))
 
     def saga_started(self, saga: Saga) -> None:
         self._inner.saga_started(saga)

@@ -206,6 +206,15 @@ class LogTelemetry:
     def participant_unreadable(self, participant: str, error: BaseException) -> None:
         self._log.error(names.PARTICIPANT_UNREADABLE, participant=participant, error=str(error)[:TEXT_LIMIT])
 
+    def periods_missed(self, schedule: str, saga_ids: Sequence[str], *, has_key: bool) -> None:
+        del has_key
+        self._log.warning(
+            names.PERIODS_MISSED, schedule=schedule, first=saga_ids[0], last=saga_ids[-1], count=len(saga_ids)
+        )
+
+    def schedule_failed(self, schedule_id: str, error: BaseException) -> None:
+        self._log.error(names.SCHEDULE_FAILED, schedule=schedule_id, error=str(error)[:TEXT_LIMIT])
+
     def ledger_unavailable(self, error: BaseException) -> None:
         """Warn once per outage."""
         log = self._log.debug if self._in_outage else self._log.warning

@@ -74,6 +74,7 @@ class Metrics:
         self._definitions = Label()
         self._methods = Label()
         self._run_reasons = Label()
+        self._schedules = Label()
         counter = meter.create_counter
 
         def histogram(name: str, unit: str, description: str, bounds: tuple[float, ...]) -> Record:
@@ -96,6 +97,7 @@ class Metrics:
             names.METRIC_COMPENSATION_DURATION, "s", "Time from a saga's failure to COMPENSATED.", SAGA_BOUNDS_S
         )
         self._opened = counter(names.METRIC_DEAD_LETTER_OPENED, "{dead_letter}", "Dead letters opened.")
+        self._key_missed = counter(names.METRIC_SCHEDULE_KEY_MISSED, "{period}", "Periods that keys have given up.")
         self._call = histogram(names.METRIC_CALL_DURATION, "s", "Duration of one attempt of a call.", CALL_BOUNDS_S)
         self.late_answers = counter(
             names.METRIC_LATE_ANSWER, "{answer}", "Responses dropped because the call was closed."
@@ -179,6 +181,9 @@ class Metrics:
     def letters_opened(self, reason: DeadLetterReason, count: int) -> None:
         self._opened.add(count, {names.LABEL_REASON: reason.value.lower()})
 
+    def key_periods_missed(self, schedule: str, count: int) -> None:
+        self._key_missed.add(count, {names.LABEL_SCHEDULE: self._schedules.of(schedule)})
+
     def attempt_ended(self, intent: Intent, attempt: Attempt, ended_us: int) -> None:
         outcome = Outcome.UNKNOWN if attempt.outcome is None else attempt.outcome
         labels = {
@@ -235,7 +240,7 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     gauge(names.METRIC_HOLD_OLDEST_AGE, "s", "Age of the oldest hold, or 0.", names.LABEL_SCOPE, gauges.oldest_holds)
     waited = "Age of the oldest saga that waits for its locks, or 0."
     gauge(names.METRIC_LOCK_WAIT_OLDEST_AGE, "s", waited, names.LABEL_LOCK, gauges.oldest_lock_waits)
-    missed = "How many of a schedule's latest 10 periods have no saga. Only the newest counts for longer than a day."
+    missed = "A schedule's recent periods without a saga, and its keys that wait for a worker or a release."
     gauge(names.METRIC_SCHEDULE_MISSED, "{period}", missed, names.LABEL_SCHEDULE, gauges.missed_periods)
     failed = "Most runs that one saga of a function has failed in a row, or 0."
     meter.create_observable_gauge(names.METRIC_RUN_CONSECUTIVE_FAILURES, [gauges.failed_runs], "{run}", failed)

@@ -1,12 +1,15 @@
 """Decides what a registration does to the default version of a definition, and what the audit log records."""
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from amends_coordinator.core.model.ids import DefinitionVersion
 from amends_coordinator.core.model.plan import StoredDefinition
 from amends_coordinator.ports.ledger.records import AuditEntry
+
+KEPT_WORKERS = 100
 
 OPERATOR = "role:operator"
 """The owner of a default version that an operator chose. No principal has this name."""
@@ -34,11 +37,17 @@ class Registrant:
         owner: See `DefaultVersion`.
         audit: The entry to write if anything changes. `change` fills in its details.
         may_replace: False if the default version must stay as it is.
+        worker_id: The worker that runs this version, as in `Registry.live_workers`. Empty for a client.
     """
 
     owner: str = ""
     audit: AuditEntry | None = None
     may_replace: bool = True
+    worker_id: str = ""
+
+    def added_to(self, worker_ids: Iterable[str]) -> list[str]:
+        """Return the latest workers of a version, with this one first."""
+        return list(dict.fromkeys(filter(None, (self.worker_id, *worker_ids))))[:KEPT_WORKERS]
 
     def change(
         self, definition: StoredDefinition, current: DefaultVersion | None, *, is_new: bool, wants_default: bool
