@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 import pytest
@@ -13,8 +12,8 @@ from amends.v1.registry_service_pb2 import RegisterParticipantRequest
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.schedule_options_pb2 import schedules
 from amends_coordinator.auth.principals import create_token
-from amends_coordinator.engine.registry import schedules as declared
 from tests.support.api.refusals import refused
+from tests.support.scenarios.schedules import miss_three_days
 
 pytestmark = [pytest.mark.security, pytest.mark.slow]
 
@@ -44,13 +43,7 @@ def close(saga: SyncRunningSaga, tenant: int, tick: datetime) -> None:
 @pytest.fixture
 def overdue(monkeypatch):
     """Date the first deployment back, so that the latest tick is due at once."""
-    timetable_of = declared._timetable
-
-    def backdated(*arguments):
-        timetable = timetable_of(*arguments)
-        return replace(timetable, changes=((0, timetable.cron),))
-
-    monkeypatch.setattr(declared, "_timetable", backdated)
+    miss_three_days(monkeypatch)
     done.clear()
     all_done.clear()
 

@@ -13,7 +13,7 @@ from amends.testing import Rehearsal
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_pb2 import Saga
-from amends_coordinator.grpc_api.servicers import schedules
+from amends_coordinator.engine.schedules import rules
 from tests.support.api.refusals import refused
 from tests.support.virtual_time import on_virtual_time
 
@@ -176,7 +176,7 @@ async def test_backfill_includes_both_times_and_takes_an_offset():
 
 @within_a_week
 async def test_backfill_takes_as_many_periods_as_its_limit(monkeypatch):
-    monkeypatch.setattr(schedules, "MAX_CATCH_UP", 2)
+    monkeypatch.setattr(rules, "MAX_QUEUE", 2)
     async with deployed() as operator:
         assert "over 2 past ticks" in (await refused(operator.run(first="2100-05-01", last="2100-05-03"))).message
         await operator.run(first="2100-05-02", last="2100-05-03")
@@ -192,8 +192,9 @@ async def test_invalid_requests_start_nothing():
         ({"first": "2100-05-01"}, "last"),
         ({"last": "2100-05-01"}, "first"),
         ({"first": "yesterday", "last": "2100-05-01"}, "not a date"),
-        ({"first": "2100-05-02", "last": "2100-05-01"}, "no past tick"),
-        ({"first": "9999-12-31", "last": "9999-12-31"}, "no past tick"),
+        ({"first": "2100-05-02", "last": "2100-05-01"}, "last: '2100-05-01' is before the start"),
+        ({"first": "9999-12-31", "last": "9999-12-31"}, "first: '9999-12-31' is in the future"),
+        ({"first": " ", "last": " "}, "first: is required"),
         ({"first": "0001-01-01", "last": "0001-01-01"}, "no past tick"),
         ({"first": "1971-01-01", "last": "9999-12-31"}, "over 1000"),
         ({"again_id": "a/b"}, "again_id"),
@@ -238,6 +239,30 @@ async def test_deleted_period_does_not_run_again_after_a_restart_with_any_settin
 
 
 @within_a_week
-async def test_period_is_not_run_so_early_that_its_saga_is_deleted_while_it_is_due():
-    async with deployed("0 0 28 * *", settings={"retention_s": DAY_S, "delete_after_s": 40 * DAY_S}) as operator:
-        assert (await refused(operator.run())).reason == "SCHEDULE_RUN_REFUSED"
+async def test_period_that_was_run_early_does_not_tick_after_its_saga_is_deleted():
+    async with deployed("0 23 * * *") as operator:
+        await operator.run()
+        await asyncio.sleep(60)
+        operator.rehearsal._store.records.clear()
+        await asyncio.sleep(DAY_S)
+
+        assert await operator.days() == [1]
+
+
+@pytest.mark.parametrize(
+    ("cron", "first", "last", "count"),
+    [
+        ("0 9 * * FRI", "2100-W18", "2100-W20", 3),
+        ("0 9 28 * *", "2100-02", "report-2100-04", 3),
+        ("0 9 * * *", "2100-02", "2100-02", 28),
+        ("30 * * * *", "2100-05-01T05Z", "2100-05-01T07Z", 3),
+        ("*/15 * * * *", "2100-05-01T0515Z", "2100-05-01 05:45:00 UTC", 3),
+    ],
+)
+@within_a_week
+async def test_backfill_takes_periods_as_they_are_printed(cron, first, last, count):
+    async with deployed(cron) as operator:
+        response = await operator.run(first=first, last=last, reason="", validate_only=True)
+
+        assert len(response.started_saga_ids) == count
+        assert not operator.rehearsal._store.records
