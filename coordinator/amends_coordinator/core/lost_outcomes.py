@@ -3,14 +3,19 @@
 Either a restore lost the action's outcome, or its barrier has the row of another request. The earlier run may have
 committed, so the saga's timeout must not undo it meanwhile. Nor must the timeout of an ancestor, which learns of such
 an action from its child's status.
+
+A restored saga that is stopped counts too. An operator may have retried it after the backup, and it may have committed.
 """
 
 from amends_coordinator.core import guards
+from amends_coordinator.core.explanations.assumptions import was_restored
 from amends_coordinator.core.index.progress import Timer
 from amends_coordinator.core.index.view import SagaView
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.saga import DeadLetter, Intent, Saga
 from amends_coordinator.core.model.states import ACTION, DeadLetterReason, IntentState, SagaState
+
+_REASONS = frozenset({DeadLetterReason.OUTCOME_UNKNOWN, DeadLetterReason.FAILED})
 
 
 def may_be_undone(saga: Saga) -> bool:
@@ -27,10 +32,11 @@ def awaits_operator(view: SagaView) -> bool:
 
 def lost_outcome_letter(view: SagaView) -> DeadLetter | None:
     """Return the open dead letter of such an action."""
-    if DeadLetterReason.OUTCOME_UNKNOWN not in view.dead_letters.reasons or not may_be_undone(view.saga):
+    if _REASONS.isdisjoint(view.dead_letters.reasons) or not may_be_undone(view.saga):
         return None
     for letter in filter(guards.letter_is_open, view.dead_letters):
-        if letter.error_reason == KEY_REUSED or _is_of_restored_action(view, letter):
+        is_restored_stop = letter.reason is DeadLetterReason.FAILED and was_restored(view.saga)
+        if is_restored_stop or letter.error_reason == KEY_REUSED or _is_of_restored_action(view, letter):
             return letter
     return None
 

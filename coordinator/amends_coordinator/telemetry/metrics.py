@@ -230,6 +230,7 @@ def _observe(meter: Meter, gauges: Gauges) -> None:
     participant = names.LABEL_PARTICIPANT
     gauge(names.METRIC_RUNNING, "{saga}", "Unfinished sagas.", state, gauges.running)
     gauge(names.METRIC_QUEUED, "{saga}", "Sagas that only wait for a slot.", names.LABEL_METHOD, gauges.queued_sagas)
+    gauge(names.METRIC_STOPPED, "{saga}", "Failed sagas that wait for a retry.", "", gauges.stopped_sagas)
     gauge(names.METRIC_DEAD_LETTER_OPEN, "{dead_letter}", "Open dead letters.", "", gauges.open_dead_letters)
     gauge(names.METRIC_IN_FLIGHT, "{call}", "Calls in flight.", participant, gauges.in_flight)
     gauge(names.METRIC_QUEUE, "{call}", "Calls that wait for a slot in this node's memory.", participant, gauges.queued)
@@ -373,6 +374,9 @@ class Gauges:
             for queue, count in self._measures.queued.items():
                 counts[queue.method] += count
         return counts
+
+    def stopped_sagas(self) -> Mapping[str, float]:
+        return {} if self._measures is None else {"": self._measures.stopped_count}
 
     def open_dead_letters(self) -> Mapping[str, float]:
         measures = self._measures

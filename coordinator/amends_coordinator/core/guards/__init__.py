@@ -18,6 +18,7 @@ from amends_coordinator.core.guards.long_steps import *
 from amends_coordinator.core.guards.operators import *
 from amends_coordinator.core.guards.outcomes import *
 from amends_coordinator.core.guards.retries import *
+from amends_coordinator.core.guards.rewinds import *
 from amends_coordinator.core.guards.rollbacks import *
 from amends_coordinator.core.guards.sessions import *
 from amends_coordinator.core.guards.starts import *

@@ -1,5 +1,7 @@
 """The guards of child sagas. See `core.children`."""
 
+from msgspec.structs import replace
+
 from amends_coordinator.core import guards
 from amends_coordinator.core.model.links import ChildFacts, Parent
 from amends_coordinator.core.model.plan import StepPlan
@@ -63,8 +65,12 @@ def child_forbids_retry(saga: Saga, call: Intent, letter: DeadLetter) -> bool:
 
 
 def is_own_child(found: Saga, link: Parent) -> bool:
-    """Whether the saga that has a derived id was started for this call. A client may use any id."""
-    return found.links is not None and found.links.parent == link
+    """Whether the saga that has a derived id was started for this call. A client may use any id.
+
+    The child's room does not count, because it changes when a rewind removes an older sibling.
+    """
+    parent = None if found.links is None else found.links.parent
+    return parent is not None and replace(parent, room=link.room) == link
 
 
 def is_current_child(call: Intent, child: ChildFacts) -> bool:

@@ -1,1 +1,1 @@
-"""Decides what operators do to a saga: commands, reruns, and its resumption after a restore."""
+"""Decides what operators do to a saga: commands, retries, reruns, and its resumption after a restore."""

@@ -45,6 +45,7 @@ from amends_coordinator.grpc_api.response_size import (
     client_limit_bytes,
     payload_response,
 )
+from amends_coordinator.grpc_api.rewound_calls import PAYLOAD_NAME, rewound_part, rewound_payload
 from amends_coordinator.grpc_api.saga_encoding import SagaEncoder, approximate_bytes, summary_bytes
 from amends_coordinator.grpc_api.validation import Checks, InvalidRequestError
 from amends_coordinator.ports.ledger import StoredSaga
@@ -134,6 +135,12 @@ class SagaReader:
         if len(request.further_names) > MAX_FURTHER_NAMES:
             checks.fault("further_names", f"takes at most {MAX_FURTHER_NAMES} names, got {len(request.further_names)}")
         checks.raise_if_any()
+
+        if rewound_name := PAYLOAD_NAME.fullmatch(request.name):
+            reservation = await self._budget.reserve(BATCH_BYTES)
+            found = {request.name: await rewound_payload(self._api, saga_id, rewound_name)}
+            reservation.start_sending()
+            return payload_response(request, found.get, limit_bytes=client_limit_bytes(context, DEFAULT_LIMIT_BYTES))
 
         # Only "input" and "output" have no slash, and `load_steps` returns them when it is given no steps.
         names = [request.name, *request.further_names] if "/" in request.name else []
@@ -312,10 +319,12 @@ class SagaReader:
         definition = definition.for_saga(stored.saga)
         encoder = SagaEncoder(stored, definition, ledger_name=self._ledger_name, trace_id=trace_id, waits=self._waits)
 
+        rewound = await rewound_part(self._api, stored.saga, limit_bytes // 4)
         if not is_outline:
-            return stored, encoder.encode(limit_bytes, payload_limit_bytes=self._saga_limit_bytes)
+            data = encoder.encode(limit_bytes - len(rewound), payload_limit_bytes=self._saga_limit_bytes)
+            return stored, data + rewound
 
-        data = encoder.outline()
+        data = encoder.outline() + rewound
         if len(data) <= limit_bytes:
             return stored, data
         del data  # the outline is too large, and must not stay in memory while the whole saga loads

@@ -70,6 +70,7 @@ def _sizes(*, exact: bool) -> Select[str, int]:
     size = size_of(saga)
     for table in (schema.intent, schema.saga_step, schema.dead_letter):
         rows = select((size_of(table) + ROW_BYTES).label("size")).where(table.c.saga_id == saga.c.id)
+        rows = rows.where(table.c.position >= 0)  # A load leaves the rewound calls out.
         row_limit = None if exact else LARGE_BYTES // ROW_BYTES + 1
         counted = rows.limit(row_limit).correlate(saga).subquery()
         size += select(func.coalesce(func.sum(counted.c.size), 0)).scalar_subquery()

@@ -34,6 +34,7 @@ IN_KEY = {
 READ_EACH_TIME = {
     "saga_id", "driver", "wait_timeout", "outcome_count", "compensate", "status", "patch", "cancelled", "status_json",
     "labels", "stop", "dependent_long_steps", "size_error", "close_signal", "outcome_token", "accepts_unstored",
+    "seen_count",
 }  # fmt: skip
 
 

@@ -1,0 +1,101 @@
+"""The guards of a stopped saga and of a rewind (S17). See `core.repairs` and `core.operations.rewinds`."""
+
+from collections.abc import Iterator
+
+from amends_coordinator.core import guards
+from amends_coordinator.core.index.source import SagaRows
+from amends_coordinator.core.model.ids import StepName
+from amends_coordinator.core.model.plan import SignalPlan, StepPlan, UndoOnlyPlan
+from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.states import ACTION, Direction, IntentState, OnUnknown, StepKind
+
+_IRREVERSIBLE = frozenset({StepKind.PIVOT, StepKind.RETRIABLE})
+
+
+def stop_delays_call(view: SagaRows, call: Intent) -> bool:
+    """Whether a due call of a stopped saga must wait. Only an undo goes on, and a lookup that an operator awaits."""
+    if view.intent(call.step, Direction.COMPENSATION) is not None:
+        return False
+    if call.direction is not Direction.LOOKUP:
+        return True
+    action = view.intent(call.step, ACTION)
+    is_parked = action is not None and action.state is IntentState.PARKED
+    return not is_parked and call.step not in view.saga.rewinding_steps
+
+
+def effect_is_permanent(step: StepPlan, action: Intent) -> bool:
+    """Whether a call has or may have an effect that no compensation can undo. A new key would apply it twice.
+
+    A pivot counts even if its lookup has rejected it on an assumption. A delayed attempt could still charge the card.
+    """
+    if step.kind in _IRREVERSIBLE:
+        return guards.needs_compensation(action) or action.unsettled
+    if step.kind is StepKind.READ_ONLY or action.state is IntentState.REJECTED:
+        return False
+    return action.unsettled and not (guards.is_known_to_have_happened(action) or guards.can_compensate(step, action))
+
+
+def has_answered_question(action: Intent) -> bool:
+    """Whether a step holds an answer on which the sender of a question relies."""
+    return action.is_reply
+
+
+def is_undo_only(step: StepPlan) -> bool:
+    """Whether a step's work was done outside the saga, so that nothing would repeat it after an undo."""
+    return isinstance(step.form, UndoOnlyPlan)
+
+
+def has_running_call(view: SagaRows, name: StepName) -> bool:
+    """Whether one of a step's calls is in flight or waits for its child, and so could take effect after the undo."""
+    calls = (view.intent(name, direction) for direction in Direction)
+    return any(call is not None and (call.in_flight or call.awaits_child) for call in calls)
+
+
+def has_taken_signal(step: StepPlan, action: Intent) -> bool:
+    """Whether a wait has ended with a signal. An approval of the old price may not hold for the new one."""
+    return isinstance(step.form, SignalPlan) and action.state is IntentState.SUCCEEDED
+
+
+def may_apply_twice(saga: Saga, step: StepPlan, action: Intent, *, was_restored: bool) -> bool:
+    """Whether an earlier attempt of a call may take effect, or stay in effect, beside its repeat under a new key.
+
+    A call that is open in a restored saga may have succeeded after the backup was taken.
+    """
+    is_open = action.state in (IntentState.PENDING, IntentState.PARKED) and step.kind is not StepKind.READ_ONLY
+    needs_operator = action.state is IntentState.PARKED or step.on_unknown is OnUnknown.PARK
+    if is_open and (was_restored or (action.unsettled and needs_operator)):
+        return True
+    is_doubtful_child = action.is_child and saga.unproven
+    return is_doubtful_child or guards.rests_on_assumption(step, action) or guards.forbids_repeat(step, action)
+
+
+def needs_new_key(step: StepPlan, action: Intent) -> bool:
+    """Whether a rewound call runs again under a new key, because its old one may hold a refusal or an undone success.
+
+    A step with `compensation=False` that may have run is not undone. Only its old key prevents a second effect.
+    """
+    may_remain = action.unsettled and step.kind is StepKind.READ_ONLY and not step.only_reads
+    return (action.attempt > 0 or action.resolution is not None) and not may_remain
+
+
+def keeps_point_of_no_return(step: StepPlan, action: Intent) -> bool:
+    """Whether a step that a rewind leaves in place keeps its saga past the point of no return (S6)."""
+    return step.kind in _IRREVERSIBLE and action.state not in (IntentState.QUEUED, IntentState.REJECTED)
+
+
+def steps_to_undo(view: SagaRows) -> Iterator[StepName]:
+    """Yield the steps that a rewind has yet to compensate, newest first. No step may run again before that."""
+    repair = view.saga.repair
+    names = () if repair is None or repair.rewound is None else repair.rewound[::-1][repair.undone_count :]
+    for name in names:
+        action = view.intent(name, ACTION)
+        compensation = view.intent(name, Direction.COMPENSATION)
+        has_effect = action and view.plan.by_name[name].compensation and guards.needs_compensation(action)
+        if has_effect and not (compensation and guards.is_undone(compensation)):
+            yield name
+
+
+def rewind_has_undone_all(view: SagaRows) -> bool:
+    """Whether a rewind may end."""
+    repair = view.saga.repair
+    return repair is not None and repair.rewound is not None and not any(guards.steps_to_undo(view))
