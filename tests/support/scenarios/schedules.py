@@ -20,6 +20,11 @@ async def reconcile(saga: RunningSaga, day: date) -> date:
     return day
 
 
+@books.saga(timeout=timedelta(hours=1))
+async def digest(saga: RunningSaga, customer: str) -> str:
+    return customer
+
+
 def books_worker(address, **options):
     server = ParticipantServer("books", coordinator=address, **options)
     server.add(books)

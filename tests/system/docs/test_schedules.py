@@ -26,7 +26,7 @@ def modules(tmp_path_factory):
     """Import the page's files, and free their module names for other tests afterwards."""
     folder = tmp_path_factory.mktemp("recipes")
     files = named_files(DOCS / "guides" / "schedules.md")
-    names = ("reports", "tenants", "test_nights", "subscription")
+    names = ("reports", "tenants", "digests", "test_nights", "subscription")
     with pytest.MonkeyPatch.context() as patch:
         for name in names:
             (folder / f"{name}.py").write_text(files[f"{name}.py"], "utf-8")
@@ -58,6 +58,20 @@ def test_the_rehearsal_runs_both_schedules(modules, capsys):
     reports = [f"Report for 2100-01-0{day}" for day in (1, 2)]
     books = [f"Books of {tenant} for 2100-01-0{day}" for tenant in ("acme", "globex") for day in (1, 2)]
     assert sorted(capsys.readouterr().out.splitlines()) == [*books, *reports]
+
+
+def test_a_customer_who_moves_the_hour_gets_one_digest(modules, capsys):
+    digests = modules.digests
+
+    async def main():
+        async with Rehearsal({"office": [modules.reports.reports, digests.digests]}, schedules=True) as rehearsal:
+            await digests.save_settings(rehearsal.client, "acme", 8, "Europe/Berlin")
+            await asyncio.sleep(DAY_S / 2)
+            await digests.save_settings(rehearsal.client, "acme", 20, "Europe/Berlin")
+            await asyncio.sleep(DAY_S / 2)
+
+    run(main)
+    assert capsys.readouterr().out.count("Digest of acme for 2100-01-01") == 1
 
 
 @asynccontextmanager

@@ -68,7 +68,11 @@ COMMANDS: dict[str, Page] = {
     "/signals/redirect": kept_signals.redirect,
     "/signals/discard": kept_signals.discard,
     "/signals/discard-matching": kept_signals.discard_matching,
+    "/schedules/pause": schedules.pause,
+    "/schedules/resume": schedules.resume,
     "/schedules/run": schedules.run,
+    "/schedules/backfill": schedules.backfill,
+    "/schedules/delete": schedules.delete,
     "/holds/new": holds.create,
     "/holds/release": holds.release,
 }

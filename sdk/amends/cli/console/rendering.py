@@ -46,7 +46,7 @@ from amends.cli.operator.labels import (
 from amends.cli.operator.letter_groups import repairs
 from amends.cli.operator.payloads import row_id
 from amends.cli.operator.python_text import one_line
-from amends.cli.operator.schedules import period_state
+from amends.cli.operator.schedules import key_counts, period_state, title_of
 from amends.cli.operator.summary import has_failed, letter_examples
 
 
@@ -103,6 +103,7 @@ def environment() -> Environment:
         "is_launch": is_launch,
         "is_polling": is_polling,
         "kept_status": kept_status,
+        "key_counts": key_counts,
         "label": label,
         "late_abort": late_abort,
         "progress_text": progress_text,
@@ -120,6 +121,7 @@ def environment() -> Environment:
         "rerun_label": rerun_label,
         "role_of": role_of,
         "row_id": row_id,
+        "schedule_title": title_of,
         "shown_key": shown_key,
         "some_of": some_of,
         "state_note": state_note,

@@ -28,7 +28,8 @@ async def unmatched_holds(api: Connection, holds: Sequence[Hold]) -> list[Hold]:
     for scope, fetch_names in (Hold.SCOPE_PARTICIPANT, participant_names), (Hold.SCOPE_SCHEDULE, schedule_names):
         if in_scope := [hold for hold in holds if hold.scope == scope]:
             names = await fetch_names(api)
-            unmatched += (hold for hold in in_scope if hold.target not in names)
+            # The hold on one key of a schedule has the target "name/key".
+            unmatched += (hold for hold in in_scope if hold.target.partition("/")[0] not in names)
 
     # The list of definitions may be long, and lacks those of client-driven sagas and children, so it comes last.
     unused = await _without_sagas(api, [hold for hold in holds if hold.scope == Hold.SCOPE_DEFINITION])

@@ -66,7 +66,11 @@ FORMS = {
     "/signals/redirect": "/signals/redirect?id={kept_id}",
     "/signals/discard": "/signals/discard?id={kept_id}",
     "/signals/discard-matching": "/signals/discard-matching?until=now",
+    "/schedules/pause": "/schedules/pause?name=stocktake",
+    "/schedules/resume": "/schedules/resume?name=review&key=acme",
     "/schedules/run": "/schedules/run?name=stocktake",
+    "/schedules/backfill": "/schedules/backfill?name=stocktake&first=2016-01-01&last=2020-12-31",
+    "/schedules/delete": "/schedules/delete?name=review&key=acme",
     "/holds/new": "/holds/new",
     "/holds/release": "/holds/release?scope=DEFINITION&target=returns",
 }
@@ -177,6 +181,8 @@ async def site(tmp_path_factory, ledger_databases):
         await add_new_sagas(node)
         operator = OperatorServiceStub(node.channel)
         await operator.PlaceHold(pb.PlaceHoldRequest(scope="SCOPE_DEFINITION", target="returns", reason="Stocktaking"))
+        await node.client.put_schedule(review, "acme", Schedule("0 0 29 2 *", zone="Asia/Tokyo"))
+        await operator.PlaceHold(pb.PlaceHoldRequest(scope="SCOPE_SCHEDULE", target="review/acme", reason="Unpaid"))
         kept = await operator.ListKeptSignals(pb.ListKeptSignalsRequest())
         yield SimpleNamespace(url=url, client=node.client, kept_id=kept.kept_signals[0].kept_signal_id)
     ledger_databases.give_back(database)

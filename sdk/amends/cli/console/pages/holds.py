@@ -11,7 +11,7 @@ from amends.cli.console.visit import Visit
 from amends.cli.operator.errors import CommandError
 from amends.cli.operator.filters import read_enum
 from amends.cli.operator.holds import definition_names, participant_names, unmatched_holds
-from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest
+from amends.v1.operator_service_pb2 import Hold, ListHoldsRequest, PlaceHoldRequest, ReleaseHoldRequest, ScheduleStatus
 from amends.v1.saga_pb2 import Intent, Saga
 
 
@@ -53,12 +53,18 @@ async def create(visit: Visit) -> Response:
         await api.call(api.operator.PlaceHold, request)
 
     names = {"Participant": await participant_names(api), "Definition": await definition_names(api)}
-    return await confirm(visit, "hold", apply, back=_back(visit), names=names, unmatched=unmatched)
+    return await confirm(visit, "hold", apply, back="/holds", names=names, unmatched=unmatched)
 
 
 async def release(visit: Visit) -> Response:
-    request = ReleaseHoldRequest(target=visit.query.get("target", ""), claimed_actor=ACTOR, request_id=uuid4().hex)
-    request.scope = read_enum("scope", Hold.Scope.DESCRIPTOR, visit.query.get("scope", ""))
+    scope = read_enum("scope", Hold.Scope.DESCRIPTOR, visit.query.get("scope", ""))
+    return await release_form(visit, scope, visit.query.get("target", ""), back="/holds")
+
+
+async def release_form(
+    visit: Visit, scope: Hold.Scope.ValueType, target: str, *, back: str, schedule: ScheduleStatus | None = None
+) -> Response:
+    request = ReleaseHoldRequest(scope=scope, target=target, claimed_actor=ACTOR, request_id=uuid4().hex)
     holds = {(hold.scope, hold.target): hold for hold in await active_holds(visit)}
     hold = holds.get((request.scope, request.target))
 
@@ -69,8 +75,4 @@ async def release(visit: Visit) -> Response:
         if not (hold and await visit.api.release_hold(request)):
             raise CommandError("This hold has already been released. The audit log shows by whom.")
 
-    return await confirm(visit, "release", apply, back=_back(visit), request=request, hold=hold)
-
-
-def _back(visit: Visit) -> str:
-    return "/schedules" if "from_schedules" in visit.query else "/holds"
+    return await confirm(visit, "release", apply, back=back, request=request, hold=hold, schedule=schedule)
