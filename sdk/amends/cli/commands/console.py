@@ -51,7 +51,8 @@ def console(
 
     The console has no rights of its own: it ignores AMENDS_TOKEN, and never acts with the roles of its client
     certificate. It keeps tokens in memory for at most 12 hours, so a restart signs everyone out, and several replicas
-    need sticky sessions. Live updates count towards the user's request rate.
+    need sticky sessions. Live updates count towards the user's request rate. An operator who is signed in can stop a
+    bulk run even while no coordinator answers.
 
     In the browser, / finds a saga by its id, an idempotency key or a dead letter's id. j, k and Enter select a row, and
     g followed by a letter opens a page. The browser must support CSS light-dark().

@@ -18,6 +18,7 @@ from starlette.types import ASGIApp
 from amends._client.connection.credentials import Credentials
 from amends.cli.console.forms import describe_error
 from amends.cli.console.pages import (
+    aborts,
     commands,
     dead_letters,
     holds,
@@ -61,6 +62,7 @@ COMMANDS: dict[str, Page] = {
     "/sagas/{id}/rerun": reruns.rerun_one,
     "/sagas/{id}/run-now": retries.retry_one,
     "/retries/new": retries.retry_matching,
+    "/aborts/new": aborts.abort_matching,
     "/reruns/new": reruns.rerun_matching,
     "/dead-letters/retry": partial(dead_letters.bulk, verb="retry"),
     "/dead-letters/resolve": partial(dead_letters.bulk, verb="resolve"),
@@ -76,6 +78,7 @@ COMMANDS: dict[str, Page] = {
     "/holds/new": holds.create,
     "/holds/release": holds.release,
 }
+_JOB_PAGES = (dead_letters.job_progress, dead_letters.stop_job)
 
 
 def create_app(backend: Backend) -> ASGIApp:
@@ -112,6 +115,10 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
 
 
 async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Response:
+    # A bulk run lives in this process, and outlasts a restart of the coordinator. So its Stop must work without one.
+    if page in _JOB_PAGES and visit.resume():
+        return await page(visit)
+
     if "token" in visit.form:
         await _start_session(visit)
     elif not await visit.authenticate(visit.backend.sessions.tokens.get(visit.session_id, "")):
@@ -148,14 +155,15 @@ async def _start_session(visit: Visit) -> None:
     if not await visit.authenticate(token):
         raise HTTPException(401, "The coordinator did not accept this token. It may have expired.")
 
-    tokens = visit.backend.sessions.tokens
-    tokens.pop(visit.session_id, None)
+    sessions = visit.backend.sessions
+    sessions.end(visit.session_id)
     visit.session_id = secrets.token_urlsafe(32)  # a new id prevents session fixation
-    tokens[visit.session_id] = token
+    sessions.tokens[visit.session_id] = token
+    sessions.callers[visit.session_id] = visit.caller
 
 
 async def _sign_out(visit: Visit) -> Response:
-    visit.backend.sessions.tokens.pop(visit.session_id, None)
+    visit.backend.sessions.end(visit.session_id)
     return visit.redirect("/sign-in")
 
 

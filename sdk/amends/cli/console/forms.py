@@ -53,10 +53,24 @@ def read_rate(visit: Visit) -> float:
         raise CommandError("The rate must be a positive number.") from error
 
 
+def shown_until(visit: Visit) -> int:
+    """Return the time of the newest item that a bulk form showed, in nanoseconds."""
+    text = visit.form.get("until", "")
+    if not (text.isdecimal() and len(text) < 20):
+        raise CommandError("The form is incomplete. Reload it and try again.")
+    return int(text)
+
+
 def require_reviewed(visit: Visit, total: int) -> None:
     """Refuse a bulk form unless it showed this count. See the macro `ui.reviewed_count` for its fields."""
-    if str(total) not in (visit.form.get("total"), visit.form.get("reviewed")):
+    if not total:
+        raise CommandError("Nothing is selected, so nothing was started.")
+    if not was_reviewed(visit, total):
         raise CommandError(f"The number of matches has changed to {total:,}. Review them, and confirm the new count.")
+
+
+def was_reviewed(visit: Visit, total: int) -> bool:
+    return str(total) in (visit.form.get("total"), visit.form.get("reviewed"))
 
 
 async def confirm(

@@ -43,11 +43,11 @@ from amends.cli.operator.labels import (
     unheld_label,
     waiters_label,
 )
-from amends.cli.operator.letter_groups import repairs
+from amends.cli.operator.offers import offer_of, offered, repairs
 from amends.cli.operator.payloads import row_id
 from amends.cli.operator.python_text import one_line
 from amends.cli.operator.schedules import key_counts, period_state, title_of
-from amends.cli.operator.summary import has_failed, letter_examples
+from amends.cli.operator.summary import has_failed
 
 
 def word(message: Any, field: str = "state") -> str:
@@ -109,8 +109,9 @@ def environment() -> Environment:
         "progress_text": progress_text,
         "letter_advice": letter_advice,
         "letter_cause": letter_cause,
-        "letter_examples": letter_examples,
         "number": "{:,}".format,
+        "offer": offer_of,
+        "offered": offered,
         "one_line": one_line,
         "period_state": period_state,
         "pivot_advice": pivot_advice,

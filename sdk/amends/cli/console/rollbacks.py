@@ -5,7 +5,8 @@ lists, because a flood of rejections would push them out of the first.
 """
 
 import asyncio
-from collections import Counter
+from collections import defaultdict
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -18,13 +19,22 @@ from amends.v1.saga_service_pb2 import ListSagasRequest
 SAMPLE_SIZE = 300
 
 
-class Group(NamedTuple):
+class Cause(NamedTuple):
     """A cause of rollbacks. The fields are named after the filters that select it."""
 
-    given_up: bool
     definition: str
     failure_step: str
     failure_reason: str
+
+
+@dataclass(slots=True)
+class Group:
+    """The compensated sagas of one cause. Each count is that of a list with the filters of its name."""
+
+    count: int = 0
+    given_up: int = 0
+    unproven_unchecked: int = 0
+    may_rerun: bool = False
 
 
 class Tally(NamedTuple):
@@ -36,16 +46,11 @@ class Tally(NamedTuple):
 
 
 class Rollbacks(NamedTuple):
-    """`groups` has the counts of compensated sagas, given-up causes first. `unproven_counts` has those among them.
-
-    An unproven saga counts only until it is checked. `rerunnable` has the groups in which a rerun may start a saga.
-    """
+    """`groups` has the causes of given-up sagas first, and then the most common ones."""
 
     given_up: Tally
     unchecked: Tally
-    groups: list[tuple[Group, int]]
-    unproven_counts: Counter[Group]
-    rerunnable: set[Group]
+    groups: list[tuple[Cause, Group]]
     is_partial: bool
 
 
@@ -60,14 +65,19 @@ async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
     compensated, given_up, unchecked = pages
 
     by_id = {saga.saga_id: saga for page in pages for saga in page.sagas if saga.state == Saga.STATE_COMPENSATED}
-    unproven = (saga for saga in by_id.values() if saga.unproven and not saga.HasField("check"))
-    counts = Counter(map(_group_of, by_id.values()))
+    groups = defaultdict[Cause, Group](Group)
+    for saga in by_id.values():
+        step = saga.failure.step.partition(".")[0] or NO_STEP
+        group = groups[Cause(saga.definition_name, step, saga.failure.reason)]
+        group.count += 1
+        group.given_up += saga.given_up and not (saga.rerun_state or saga.abort_requested)
+        group.unproven_unchecked += saga.unproven and not saga.HasField("check")
+        group.may_rerun |= may_rerun_by_filter(saga)
+
     return Rollbacks(
         given_up=Tally("given_up", len(given_up.sagas), bool(given_up.next_page_token)),
         unchecked=Tally("unchecked", len(unchecked.sagas), bool(unchecked.next_page_token)),
-        groups=sorted(counts.most_common(), key=lambda entry: not entry[0].given_up),
-        unproven_counts=Counter(map(_group_of, unproven)),
-        rerunnable={_group_of(saga) for saga in by_id.values() if may_rerun_by_filter(saga)},
+        groups=sorted(groups.items(), key=lambda entry: (not entry[1].given_up, -entry[1].count)),
         is_partial=bool(compensated.next_page_token),
     )
 
@@ -75,9 +85,3 @@ async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
 def may_rerun_by_filter(saga: Saga) -> bool:
     is_rejected_rerun = saga.original_saga_id and not saga.given_up
     return not (saga.rerun_impossible or saga.abort_requested or saga.rerun_state or is_rejected_rerun)
-
-
-def _group_of(saga: Saga) -> Group:
-    step = saga.failure.step.partition(".")[0] or NO_STEP
-    given_up = saga.given_up and not (saga.rerun_state or saga.abort_requested)
-    return Group(given_up, saga.definition_name, step, saga.failure.reason)

@@ -1,5 +1,6 @@
 """Searches for sagas and audit entries. The coordinator bounds the work of a request, so a search may take several."""
 
+import re
 from contextlib import suppress
 from copy import copy
 from urllib.parse import urlencode
@@ -84,7 +85,7 @@ async def find_sagas(api: Connection, request: ListSagasRequest) -> ListSagasRes
 
 async def find_audit_entries(api: Connection, request: ListAuditEntriesRequest, text: str) -> ListAuditEntriesResponse:
     """List one page of the entries that contain every word of the text. The API has no such filter."""
-    words = text.casefold().split()
+    words = [_searchable(word) for word in text.split()]
     if words:
         request.page_size = AUDIT_SCAN_SIZE
 
@@ -99,6 +100,14 @@ async def find_audit_entries(api: Connection, request: ListAuditEntriesRequest, 
 
 
 def _has_words(entry: AuditEntry, words: list[str]) -> bool:
+    """Each word must begin a word of the entry, so "hold" finds "PlaceHold", and "ada" does not find "Canada"."""
+    verb_parts = re.sub(r"(?=[A-Z])", " ", entry.verb)
     subject = entry.dead_letter_id or entry.saga_id
-    text = f"{entry.verb} {subject} {entry.actor} {entry.claimed_actor} {entry.reason} {entry.details_json}"
-    return all(word in text.casefold() for word in words)
+    fields = (entry.verb, verb_parts, subject, entry.actor, entry.claimed_actor, entry.reason, entry.details_json)
+    text = _searchable(" ".join(fields))
+    return all(word in text for word in words)
+
+
+def _searchable(text: str) -> str:
+    """Put a space before each word, and drop the punctuation. Then "undone-by-hand" equals "UNDONE_BY_HAND"."""
+    return re.sub(r"[\W_]+", " ", f" {text.casefold()}").rstrip()

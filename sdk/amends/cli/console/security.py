@@ -19,6 +19,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from amends.cli.console.config import Config
+from amends.v1.operator_service_pb2 import GetCallerResponse
 
 SESSION_LIFETIME_S = 12 * 3_600
 MAX_SESSIONS = 10_000
@@ -62,6 +63,10 @@ class Sessions:
 
     def __init__(self, config: Config) -> None:
         self.tokens: MutableMapping[str, str] = TTLCache[str, str](MAX_SESSIONS, SESSION_LIFETIME_S)
+        self.callers: MutableMapping[str, GetCallerResponse] = TTLCache[str, GetCallerResponse](
+            MAX_SESSIONS, SESSION_LIFETIME_S
+        )
+        """Who each session was, when the coordinator was last asked."""
         self._key = secrets.token_bytes(32)
         self._https = config.https
         # Browsers share cookies between the ports of a host.
@@ -69,6 +74,10 @@ class Sessions:
 
     def id_of(self, request: Request) -> str:
         return request.cookies.get(self._cookie, "")
+
+    def end(self, session_id: str) -> None:
+        self.tokens.pop(session_id, None)
+        self.callers.pop(session_id, None)
 
     def csrf_token(self, session_id: str) -> str:
         return hmac.digest(self._key, session_id.encode(), "sha256").hex()

@@ -96,12 +96,12 @@ class Visit:
 
     async def authenticate(self, token: str) -> bool:
         """Ask the coordinator who holds the token. Return False if the user must sign in."""
-        _token.set(token)
-        api = self.backend.as_user if token else self.backend.anonymous
-        self.api = api
+        callers = self.backend.sessions.callers
+        self._use(token)
         try:
-            caller = await api.call(api.operator.GetCaller, GetCallerRequest())
+            caller = await self.api.call(self.api.operator.GetCaller, GetCallerRequest())
         except UnauthenticatedError:
+            callers.pop(self.session_id, None)
             return False
         except CoordinatorUnavailableError:
             if self.backend.reader is None:
@@ -115,11 +115,27 @@ class Visit:
         if not caller.authenticated and self.backend.config.requires_sign_in:
             raise HTTPException(403, "A shared console needs a coordinator with authentication, or --insecure.")
         if not {"viewer", "operator"}.intersection(caller.roles):
-            self.backend.sessions.tokens.pop(self.session_id, None)
+            self.backend.sessions.end(self.session_id)
             raise HTTPException(403, f"{caller.name} needs the viewer or operator role to use the console.")
 
         self.caller = caller
+        if self.api is not self.backend.reader:
+            callers[self.session_id] = caller
         return True
+
+    def resume(self) -> bool:
+        """Act as the operator of the session's last request, without asking the coordinator. False if it had none."""
+        sessions = self.backend.sessions
+        caller = sessions.callers.get(self.session_id)
+        if caller is None or "operator" not in caller.roles:
+            return False
+        self._use(sessions.tokens.get(self.session_id, ""))
+        self.caller = caller
+        return True
+
+    def _use(self, token: str) -> None:
+        _token.set(token)
+        self.api = self.backend.as_user if token else self.backend.anonymous
 
     def url(self, path: str = "", **changes: str) -> str:
         """Return a URL with this request's query. An empty value removes a parameter."""

@@ -8,7 +8,7 @@ before it changes any, so it does not retry a call that parks again.
 import asyncio
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
 
@@ -21,7 +21,6 @@ from amends._text.formats import micros
 from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import UsageError
 from amends.v1.operator_service_pb2 import (
-    DeadLetterGroup,
     ListAuditEntriesRequest,
     ListDeadLettersRequest,
     ResolveDeadLetterRequest,
@@ -32,6 +31,8 @@ from amends.v1.saga_pb2 import DeadLetter
 DEFAULT_RATE_PER_S = 50.0
 CONCURRENCY = 32
 PAGE_SIZE = 1_000
+CHECK_LIMIT = 2_000
+"""A preview asks for the offers of this many dead letters, because the coordinator reads the saga of each."""
 RESOLVE_TIMEOUT_S = 120.0  # the coordinator may call the participant's lookup first
 CONNECT_LIMIT_S = 3.0
 OUTAGE_LIMIT_S = 30.0
@@ -177,52 +178,64 @@ class RateLimitedRun(ABC):
                     raise
                 spare_count -= 1
                 await asyncio.sleep(backoff.next_s(error.retry_delay))
+                # The run is stopped during an outage, and then the coordinator returns. It must get no more commands.
+                if self.is_stopping:
+                    raise
 
 
 class BulkRun(RateLimitedRun):
     """One command for many dead letters: call `select`, then `apply`. A dry run calls only `select`.
 
-    `command` is the request to send for each dead letter, without its `dead_letter_id`. `terminated_count` is the
-    number of matching dead letters that `select` left out because their sagas were terminated.
+    `command` is the request to send for each dead letter, without its `dead_letter_id`.
+
+    Attributes:
+        letters: The selected dead letters, oldest first. The first `CHECK_LIMIT` have offers, if `select` asked.
+        terminated_count: The matching dead letters that `select` left out because their sagas were terminated.
     """
 
     def __init__(self, api: Connection, command: Command, *, rate_per_s: float = DEFAULT_RATE_PER_S) -> None:
         super().__init__(api, rate_per_s=rate_per_s)
         self._command = command
         self._by_saga: dict[str, list[str]] = {}
+        self.letters: list[DeadLetter] = []
         self.terminated_count = 0
 
-    async def select(self, filters: ListDeadLettersRequest, *, until_us: int = 0) -> Sequence[DeadLetterGroup]:
-        """List the open dead letters that match, set `progress.total` and return their groups.
+    async def select(self, filters: ListDeadLettersRequest, *, with_offers: bool = False) -> None:
+        """List the open dead letters that match, and set `progress.total`. Leave out any that open meanwhile.
 
-        The run leaves out dead letters that were opened after the groups were counted, or after `until_us`.
+        A retry also leaves out those of terminated sagas, unless the filters name a saga or that reason.
         """
         request = deepcopy(filters)
         request.closed_too = False
-        request.detailed_groups = True
         request.page_size = PAGE_SIZE
         request.page_token = ""
 
-        left_out = reason_left_out(filters, is_retry=isinstance(self._command, RetryDeadLetterRequest))
-        groups: list[DeadLetterGroup] = []
+        until_us = 0
+        letters: list[DeadLetter] = []
         while True:
+            request.with_offers = with_offers and len(letters) < CHECK_LIMIT
             page = await self._call(self._api.operator.ListDeadLetters, request)
             # Only the first page has groups, and they count the dead letters of all pages.
-            groups += page.groups
-
-            until_us = until_us or max((micros(group.newest_open_time) for group in groups), default=0)
-            letters = [letter for letter in page.dead_letters if not until_us or micros(letter.open_time) <= until_us]
-            for letter in letters:
-                if letter.reason == left_out:
-                    self.terminated_count += 1
-                else:
-                    self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
-                    self.progress.total += 1
-
-            if not page.next_page_token:
-                self._saga_ids = list(self._by_saga)
-                return [group for group in groups if group.reason != left_out]
+            until_us = until_us or max((micros(group.newest_open_time) for group in page.groups), default=0)
+            letters += (letter for letter in page.dead_letters if not until_us or micros(letter.open_time) <= until_us)
+            self.progress.total = len(letters)
             request.page_token = page.next_page_token
+            if not request.page_token:
+                break
+
+        is_named = filters.saga_id or DeadLetter.REASON_TERMINATED in filters.reasons
+        takes_terminated = is_named or isinstance(self._command, ResolveDeadLetterRequest)
+        self.keep(letter for letter in letters if takes_terminated or letter.reason != DeadLetter.REASON_TERMINATED)
+        self.terminated_count = len(letters) - len(self.letters)
+
+    def keep(self, letters: Iterable[DeadLetter]) -> None:
+        """Make these dead letters the selection."""
+        self.letters = list(letters)
+        self._by_saga = {}
+        for letter in self.letters:
+            self._by_saga.setdefault(letter.saga_id, []).append(letter.dead_letter_id)
+        self._saga_ids = list(self._by_saga)
+        self.progress.total = len(self.letters)
 
     async def _apply_to(self, saga_id: str) -> None:
         """The coordinator accepts a compensation's retry only after those of later steps have finished."""
@@ -280,12 +293,6 @@ class BulkRun(RateLimitedRun):
         log = await self._call(self._api.operator.ListAuditEntries, ListAuditEntriesRequest(saga_id=saga_id))
         applied = {(entry.dead_letter_id, entry.reason) for entry in log.audit_entries}
         return (command.dead_letter_id, command.reason) in applied
-
-
-def reason_left_out(filters: ListDeadLettersRequest, *, is_retry: bool) -> int | None:
-    """Return `REASON_TERMINATED` for a retry whose filters name neither that reason nor a saga."""
-    is_named = filters.saga_id or DeadLetter.REASON_TERMINATED in filters.reasons
-    return DeadLetter.REASON_TERMINATED if is_retry and not is_named else None
 
 
 def _is_fatal(error: errors.CoordinatorError) -> bool:

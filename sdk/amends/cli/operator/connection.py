@@ -9,12 +9,17 @@ from amends._client.connection.credentials import Credentials
 from amends._client.rpc.doubt import Doubt, undecided_error
 from amends._client.rpc.transport import Timeouts, Transport, matching_sagas
 from amends.errors import CoordinatorUnavailableError
-from amends.v1.operator_service_pb2 import ListSchedulesRequest, ReleaseHoldRequest, ScheduleStatus
+from amends.v1.operator_service_pb2 import (
+    ListDeadLettersRequest,
+    ListSchedulesRequest,
+    ReleaseHoldRequest,
+    ScheduleStatus,
+)
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.registry_service_pb2 import ListParticipantsRequest, Participant
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_definition_pb2 import SagaDefinition
-from amends.v1.saga_pb2 import Saga
+from amends.v1.saga_pb2 import DeadLetter, Saga
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagaDefinitionsRequest, ListSagasRequest
 
 CALL_TIMEOUT_S = 10.0
@@ -60,6 +65,14 @@ class Connection(Transport):
 
     async def schedules(self) -> Sequence[ScheduleStatus]:
         return (await self.call(self.operator.ListSchedules, ListSchedulesRequest())).schedules
+
+    async def add_offers(self, letter: DeadLetter) -> None:
+        """Ask what can be done with one dead letter. Its saga may have too many to ask about them all."""
+        request = ListDeadLettersRequest(saga_id=letter.saga_id, step=letter.step, with_offers=True)
+        page = await self.call(self.operator.ListDeadLetters, request)
+        for listed in page.dead_letters:
+            if listed.dead_letter_id == letter.dead_letter_id:
+                letter.offers.extend(listed.offers)
 
     async def release_hold(self, request: ReleaseHoldRequest) -> bool:
         """Return whether there was a hold to release."""

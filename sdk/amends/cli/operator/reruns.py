@@ -104,6 +104,19 @@ class BulkRerun(RateLimitedRun):
             # The latest rerun stands for its original, even if it is newer than the filters allow.
             sagas = await self._given_up_reruns(wanted, listed_ids) if filters.given_up else []
 
+    def keep_startable(self) -> None:
+        """Leave out the sagas that have a rerun or would be refused. Their reruns' locks still keep others back."""
+        wait_end_s = asyncio.get_running_loop().time() + LOCK_WAIT_S
+        self._saga_ids = []
+        for saga_id, check in self._checks.items():
+            if isinstance(check, CoordinatorError):
+                continue
+            if check.started:
+                self._saga_ids.append(saga_id)
+            else:
+                self._holders |= dict.fromkeys(check.lock_ids, _Holder(check.rerun_saga_id, wait_end_s))
+        self.progress.total = len(self._saga_ids)
+
     async def _given_up_reruns(self, originals: list[Saga], listed_ids: set[str]) -> list[Saga]:
         reruns: list[Saga] = []
         for original in originals:

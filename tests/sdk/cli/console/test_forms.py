@@ -19,10 +19,11 @@ from amends import Committed, Retry, Saga
 from amends.cli.console.pages import commands
 from amends.cli.console.visit import Visit
 from amends.cli.operator.connection import Connection
+from amends.cli.operator.offers import RESOLUTIONS
 from amends.errors import CoordinatorUnavailableError
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from amends.v1.saga_pb2 import DeadLetter, Intent
+from amends.v1.saga_pb2 import DeadLetter, Offer
 from tests.sdk.cli.console.browsing import confirm, follow, shows_markup_as_text, sign_in
 from tests.sdk.cli.console.site import MARKUP, Forget, Note, running_site
 from tests.support.security import Store
@@ -363,27 +364,23 @@ async def test_running_pivot_gets_no_advice_to_terminate(page, site):
 
 
 @pytest.mark.parametrize(
-    ("reason", "step", "retry_text", "resolve_text"),
+    ("letter", "accepted", "retry_text", "resolve_text"),
     [
-        ("UNREADABLE", "", "loads the saga again", "cannot be resolved"),
-        ("DRIVER_FAILED", "", "loads the saga again", "cannot be resolved"),
-        ("ABORT_TOO_LATE", "", "no call to retry", "no call to settle"),
-        ("LATE_REPORT", "keep", "no call to retry", "no call to settle"),
-        ("TIMED_OUT", "amends_run", "no call to retry", "no call to settle"),
-        ("OUTCOME_UNKNOWN", "", "no call to retry", "no call to settle"),
-        ("OUTCOME_UNKNOWN", "keep", "repeats the call", "What did you find?"),
+        ({"reason": "REASON_DRIVER_FAILED"}, ["RETRY"], "loads the saga again", MARKUP),
+        ({"reason": "REASON_UNREADABLE"}, [], MARKUP, MARKUP),
+        ({"step": "amends_run", "informational": True}, RESOLUTIONS, MARKUP, "no call to settle"),
+        ({"step": "keep"}, ["RETRY", *RESOLUTIONS], "repeats the call", "What did you find?"),
     ],
 )
-async def test_forms_suit_the_kind_of_dead_letter(page, site, monkeypatch, *, reason, step, retry_text, resolve_text):
+async def test_forms_show_the_offers(page, site, monkeypatch, *, letter, accepted, retry_text, resolve_text):
     async def open_letter(_):
-        return DeadLetter(saga_id="odd", step=step, reason=f"REASON_{reason}", last_error=MARKUP)
-
-    async def parked_call(*_):
-        return Intent()
+        offers = [Offer(command=f"COMMAND_{name}", condition="CONDITION_NONE") for name in accepted]
+        refused = {"RETRY", *RESOLUTIONS}.difference(accepted)
+        offers += (Offer(command=f"COMMAND_{name}", condition="CONDITION_REFUSED", refusal=MARKUP) for name in refused)
+        return DeadLetter(saga_id="odd", offers=offers, **{"reason": "REASON_TIMED_OUT"} | letter)
 
     monkeypatch.setattr(commands, "_open_letter", open_letter)
-    monkeypatch.setattr(commands, "parked_call", parked_call)
     await sign_in(page, site, "operator", "/sagas/odd/retry")
-    await shows(page, retry_text, f"retry-{reason}-{step}")
+    await shows(page, retry_text, f"retry-{len(accepted)}")
     await page.goto("/sagas/odd/resolve")
-    await shows(page, resolve_text, f"resolve-{reason}-{step}")
+    await shows(page, resolve_text, f"resolve-{len(accepted)}")

@@ -174,3 +174,19 @@ async def test_abort_resolve_and_bulk_resolve(site):
         assert saga.intents[-1].resolved_by == "operator"
 
     assert not site.vault.undone
+
+
+@pytest.mark.slow
+async def test_only_a_signed_in_operator_stops_a_bulk_run(site):
+    await site.fail("s1", "s2")
+    fields = {"reason": "checked", "resolution": "undone-by-hand", "rate": 0.01, "total": 2}
+
+    async with site.http("operator") as operator, site.http("viewer") as viewer, site.http("operator") as former:
+        job = (await submit(operator, "/dead-letters/resolve", **fields)).headers["location"]
+        await submit(former, "/sign-out")
+
+        assert (await submit(viewer, f"{job}/stop")).status_code == 403
+        assert (await submit(former, f"{job}/stop")).headers["location"].startswith("/sign-in")
+        assert "Running" in (await operator.get(job)).text
+
+        assert (await submit(operator, f"{job}/stop")).headers["location"] == job

@@ -60,6 +60,7 @@ FORMS = {
     "/sagas/{id}/rerun": "/sagas/declined/rerun",
     "/sagas/{id}/run-now": "/sagas/busy/run-now",
     "/retries/new": "/retries/new?definition=order",
+    "/aborts/new": "/aborts/new?definition=order",
     "/reruns/new": "/reruns/new?state=compensated&definition=order",
     "/dead-letters/retry": "/dead-letters/retry",
     "/dead-letters/resolve": "/dead-letters/resolve",

@@ -174,10 +174,10 @@ async def test_console_reruns_only_the_sagas_that_its_form_showed(client, browse
 
     job = await submit(browser, form)
     async with asyncio.timeout(30):
-        while 'aria-label="Progress" value="2" max="2"' not in job.text:
+        while 'aria-label="Progress" value="1" max="1"' not in job.text:
             await pause()
             job = await browser.get(str(job.url))
 
-    assert "an unrelated saga has the id" in job.text
+    assert "Partly failed" not in job.text
     await charged("o-2~re-run")
     assert (await browser.get("/reruns/new?defintion=order")).status_code == 400

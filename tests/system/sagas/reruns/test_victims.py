@@ -47,7 +47,8 @@ async def test_given_up_family_leaves_the_filter_once_a_rerun_has_committed(clie
     await roll_back(client, "p", saga=parent)
     await cli("rerun", "p")
     await client.handle(parent, "p~re-run").wait()
-    assert len([saga async for saga in client.list(given_up=True)]) == 2
+    assert [saga.saga_id async for saga in client.list(given_up=True)] == ["p~re-run"]
+    assert [saga.saga_id async for saga in client.list(given_up=True, definition="order")] == ["p~re-run~child"]
 
     provider.recover()
     await cli("rerun", "p~re-run")

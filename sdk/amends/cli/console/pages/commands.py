@@ -16,16 +16,15 @@ from amends.cli.operator.bulk import RESOLVE_TIMEOUT_S
 from amends.cli.operator.errors import CommandError
 from amends.cli.operator.filters import read_enum
 from amends.cli.operator.json_input import load_json
-from amends.cli.operator.letter_groups import repairs
 from amends.cli.operator.payloads import pack_payload, pack_response, pool_of
 from amends.errors import CoordinatorError
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest, MarkSagaCheckedRequest, ResolveDeadLetterRequest
-from amends.v1.saga_pb2 import DeadLetter, Intent, Resolution
+from amends.v1.saga_pb2 import DeadLetter, Resolution
 from amends.v1.saga_service_pb2 import AbortSagaRequest, SignalSagaRequest
 
 
 async def abort(visit: Visit) -> Response:
-    saga = await visit.api.get(visit.request.path_params["id"])
+    saga = await visit.api.get(visit.request.path_params["id"], with_offers=True)
 
     async def apply(reason: str) -> None:
         request = AbortSagaRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
@@ -46,7 +45,7 @@ async def abort(visit: Visit) -> Response:
 
 
 async def mark_checked(visit: Visit) -> Response:
-    saga = await visit.api.get(visit.request.path_params["id"])
+    saga = await visit.api.get(visit.request.path_params["id"], with_offers=True)
 
     async def apply(reason: str) -> None:
         request = MarkSagaCheckedRequest(saga_id=saga.saga_id, reason=reason, claimed_actor=ACTOR)
@@ -135,17 +134,7 @@ async def resolve(visit: Visit) -> Response:
             request.response.CopyFrom(await pack_response(visit.api, saga, letter, load_json(text, "The response")))
         await visit.api.call_once(visit.api.operator.ResolveDeadLetter, request, timeout_s=RESOLVE_TIMEOUT_S)
 
-    refused = (await parked_call(visit, letter)).refused_resolutions
-    return await confirm(visit, "resolve", apply, back=f"/sagas/{letter.saga_id}", letter=letter, refused=refused)
-
-
-async def parked_call(visit: Visit, letter: DeadLetter) -> Intent:
-    """Return the call that a resolution would settle, or an empty one if the dead letter has none."""
-    if repairs(letter) != ("retry", "resolve"):
-        return Intent()
-    saga = await visit.api.get(letter.saga_id)
-    calls = (call for call in saga.intents if (call.step, call.direction) == (letter.step, letter.direction))
-    return next(calls, Intent())
+    return await confirm(visit, "resolve", apply, back=f"/sagas/{letter.saga_id}", letter=letter)
 
 
 async def _open_letter(visit: Visit) -> DeadLetter:
@@ -156,4 +145,5 @@ async def _open_letter(visit: Visit) -> DeadLetter:
     letter = letters.get(visit.query.get("letter", ""))
     if letter is None:
         raise HTTPException(404, "This dead letter is not open. Another operator may have closed it.")
+    await visit.api.add_offers(letter)
     return letter

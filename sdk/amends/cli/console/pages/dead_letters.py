@@ -1,22 +1,37 @@
 """Dead letters by group, and bulk retry and resolve."""
 
-from string import digits
+import math
+from collections.abc import Sequence
+from contextlib import suppress
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from amends.cli.console.forms import confirm, describe_error, read_rate, require_reviewed, retry_request
-from amends.cli.console.pages.commands import parked_call
+from amends.cli.console.forms import (
+    confirm,
+    describe_error,
+    read_rate,
+    require_reviewed,
+    retry_request,
+    shown_until,
+    was_reviewed,
+)
+from amends.cli.console.pages.holds import active_holds
 from amends.cli.console.pages.registry import participant_facts
 from amends.cli.console.visit import Visit
-from amends.cli.operator.bulk import DEFAULT_RATE_PER_S, PAGE_SIZE, BulkRun, Command, Job, reason_left_out
+from amends.cli.operator.bulk import DEFAULT_RATE_PER_S, BulkRun, Command, Job
 from amends.cli.operator.errors import CommandError
 from amends.cli.operator.filters import complete_method, letter_filters, read_enum
-from amends.cli.operator.labels import is_launch
-from amends.cli.operator.letter_groups import by_cause
-from amends.errors import InvalidRequestError
-from amends.v1.operator_service_pb2 import ListDeadLettersRequest, ResolveDeadLetterRequest
-from amends.v1.saga_pb2 import RESOLUTION_HAPPENED, DeadLetter, Resolution
+from amends.cli.operator.letter_groups import by_cause, group_of_one
+from amends.cli.operator.offers import RESOLUTIONS, bulk_refusals, offer_of
+from amends.errors import CoordinatorError, InvalidRequestError
+from amends.v1.operator_service_pb2 import (
+    Hold,
+    ListDeadLettersRequest,
+    ResolveDeadLetterRequest,
+    RetryDeadLetterRequest,
+)
+from amends.v1.saga_pb2 import DeadLetter, Offer, Resolution
 
 SHOWN_GROUPS = 50
 FILTERS = {
@@ -35,6 +50,7 @@ async def dead_letter_list(visit: Visit) -> Response:
     try:
         request = await _filters(visit)
         request.page_token = visit.query.get("page", "")
+        request.with_offers = visit.may_act
         page = await visit.api.call(visit.api.operator.ListDeadLetters, request)
     except (CommandError, InvalidRequestError) as error:
         _, message = describe_error(error)
@@ -46,15 +62,21 @@ async def dead_letter_list(visit: Visit) -> Response:
 
 
 async def bulk(visit: Visit, *, verb: str) -> Response:
-    """The form is the dry run: it shows what the filters select. The run leaves out newer dead letters."""
+    """The form is the dry run: it shows what the filters select, without what the coordinator would refuse."""
     filters = await _filters(visit)
-    page = await visit.api.call(visit.api.operator.ListDeadLetters, filters)
-    left_out = reason_left_out(filters, is_retry=verb == "retry")
-    terminated_count = sum(group.dead_letter_count for group in page.groups if group.reason == left_out)
-    groups = by_cause(group for group in page.groups if group.reason != left_out)
-    total = sum(group.count for group in groups)
-    # The form sends back the open time of the newest dead letter that it showed.
-    until = visit.form.get("until", "")
+    empty_command = RetryDeadLetterRequest() if verb == "retry" else ResolveDeadLetterRequest()
+    preview = BulkRun(visit.api, empty_command)
+    await preview.select(filters, with_offers=True)
+
+    commands = ["RETRY"] if verb == "retry" else RESOLUTIONS
+    refusals = {command: bulk_refusals(preview.letters, command, forced=True) for command in commands}
+    # These dead letters are left out, because every command of this form would be refused.
+    left_out = {
+        letter_id: refusal
+        for letter_id, refusal in refusals[commands[0]].items()
+        if all(letter_id in refused for refused in refusals.values())
+    }
+    letters = [letter for letter in preview.letters if letter.dead_letter_id not in left_out]
 
     async def apply(reason: str) -> str:
         command: Command = retry_request(visit, reason)
@@ -64,54 +86,60 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
             command = ResolveDeadLetterRequest(reason=reason, resolution=resolution)
 
         run = BulkRun(visit.api, command, rate_per_s=read_rate(visit))
-        await run.select(filters, until_us=int(until) if until.isdecimal() else 0)
-
-        # In an outage, the count changes all the time. The second confirmation covers only what its form showed.
-        if "reviewed" not in visit.form:
-            require_reviewed(visit, total)
-        require_reviewed(visit, run.progress.total)
+        reviewed = _reviewed(visit, letters)
+        unforced = bulk_refusals(reviewed, "RETRY") if verb == "retry" and "force" not in visit.form else {}
+        run.keep(letter for letter in reviewed if letter.dead_letter_id not in unforced)
+        if not run.letters:
+            raise CommandError("No idempotency key prevents a repeat of these calls. Allow that, or resolve them.")
         return visit.backend.add_job(Job(run, verb=verb, reason=reason))
 
-    back = visit.url("/dead-letters")
-    examples = await _examples(visit) if verb == "resolve" else []
     return await confirm(
         visit,
         "bulk",
         apply,
-        back=back,
+        back=visit.url("/dead-letters"),
         verb=verb,
-        groups=groups,
-        total=total,
-        terminated_count=terminated_count,
-        has_functions=any(map(is_launch, examples)),
-        refused=await _refused_resolutions(visit, examples),
+        letters=letters,
+        groups=by_cause(map(group_of_one, letters)),
+        total=len(letters),
+        terminated_count=preview.terminated_count,
+        refusals=list(left_out.values()),
+        commands=[command for command in commands if len(refusals[command]) == len(left_out)],
+        forced_count=len(bulk_refusals(letters, "RETRY")),
+        needs_response=any(offer_of(letter, "HAPPENED").condition == Offer.CONDITION_RESPONSE for letter in letters),
+        holds=await _holds_on(visit, letters),
         rate=DEFAULT_RATE_PER_S,
     )
 
 
-async def _examples(visit: Visit) -> list[DeadLetter]:
-    """Return one selected dead letter for each kind of call. The items of a fan-out or a loop are of one kind."""
-    request = await _filters(visit)
-    request.page_size = PAGE_SIZE
-    examples: dict[object, DeadLetter] = {}
-    async for page in visit.api.pages(visit.api.operator.ListDeadLetters, request):
-        for letter in page.dead_letters:
-            examples[letter.definition_name, letter.step.rstrip(digits), letter.direction, letter.reason] = letter
-    return list(examples.values())
+def _reviewed(visit: Visit, letters: list[DeadLetter]) -> list[DeadLetter]:
+    """Return the dead letters that the submitted form showed. An error gives the count of the form that follows."""
+    until_ns = shown_until(visit) if "until" in visit.form else math.inf
+    shown = [letter for letter in letters if letter.open_time.ToNanoseconds() <= until_ns]
+
+    # In an outage, the count changes all the time. The second confirmation covers only what its form showed.
+    if not ("reviewed" in visit.form and shown and was_reviewed(visit, len(shown))):
+        require_reviewed(visit, len(letters))
+        if len(shown) < len(letters):
+            raise CommandError(f"Some of these {len(letters):,} dead letters are new. Review them, and confirm again.")
+    return shown
 
 
-async def _refused_resolutions(visit: Visit, examples: list[DeadLetter]) -> set[int]:
-    refused: set[int] = set()
-    for letter in examples[:SHOWN_GROUPS]:
-        call = await parked_call(visit, letter)
-        refused.update(call.refused_resolutions)
-        if call.response_required:  # A bulk command has no response.
-            refused.add(RESOLUTION_HAPPENED)
-    return refused
+async def _holds_on(visit: Visit, letters: Sequence[DeadLetter]) -> list[Hold]:
+    """Return the holds behind which retried calls would wait."""
+    keys = {(Hold.SCOPE_EVERYTHING, "")}
+    for letter in letters:
+        keys |= {(Hold.SCOPE_PARTICIPANT, letter.participant), (Hold.SCOPE_DEFINITION, letter.definition_name)}
+    return [hold for hold in await active_holds(visit) if (hold.scope, hold.target) in keys]
 
 
 async def job_progress(visit: Visit) -> Response:
-    return visit.render("job", job=_job(visit))
+    job = _job(visit)
+    holds: list[Hold] = []
+    if isinstance(job.run, BulkRun) and job.verb == "retry" and job.state != "RUNNING" and job.progress.applied:
+        with suppress(CoordinatorError):  # This page must work during an outage.
+            holds = await _holds_on(visit, job.run.letters)
+    return visit.render("job", job=job, holds=holds)
 
 
 async def stop_job(visit: Visit) -> Response:

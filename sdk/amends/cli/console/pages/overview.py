@@ -57,10 +57,11 @@ async def overview(visit: Visit) -> Response:
     edges = [Timestamp(seconds=bucket * length_s) for bucket in range(last - count, last + 1)]
     request = GetSagaStatisticsRequest(start_time=edges[0], end_time=edges[-1], bucket_count=count)
     stalled_request = ListSagasRequest(stalled_for=Duration(seconds=STALLED_S), without_waits=True, page_size=20)
+    letters_request = ListDeadLettersRequest(page_size=1, detailed_groups=True, with_offers=visit.may_act)
 
     current = asyncio.gather(
         api.call(api.operator.GetSagaStatistics, request),
-        api.call(api.operator.ListDeadLetters, ListDeadLettersRequest(page_size=1, detailed_groups=True)),
+        api.call(api.operator.ListDeadLetters, letters_request),
         find_sagas(api, stalled_request),
         participant_facts(visit),
         active_holds(visit),

@@ -8,6 +8,7 @@ from amends._text.inputs import clean
 from amends.cli.console.graph import layout
 from amends.cli.console.search import check_saga_id, find_audit_entries
 from amends.cli.console.visit import Visit
+from amends.cli.operator.errors import CommandError
 from amends.cli.operator.queues import slot_holders
 from amends.v1.operator_service_pb2 import (
     GetQueueStatisticsRequest,
@@ -46,13 +47,16 @@ async def nodes(visit: Visit) -> Response:
 
 async def audit_log(visit: Visit) -> Response:
     saga_id = clean(visit.query.get("saga", ""))
-    if saga_id:
-        check_saga_id(saga_id)
-
     request = ListAuditEntriesRequest(saga_id=saga_id, page_token=visit.query.get("page", ""))
     request.without_routine_aborts = not (saga_id or visit.query.get("all"))
+    try:
+        if saga_id:
+            check_saga_id(saga_id)
+    except CommandError as error:
+        return visit.render("audit", 400, error=str(error))
+
     page = await find_audit_entries(visit.api, request, visit.query.get("words", ""))
-    return visit.render("audit", page=page)
+    return visit.render("audit", page=page, error="")
 
 
 async def participant_facts(visit: Visit) -> tuple[list[str], dict[str, str]]:

@@ -5,7 +5,7 @@ import math
 from starlette.responses import Response
 
 from amends._text.inputs import clean
-from amends.cli.console.forms import ACTOR, confirm, require_reviewed
+from amends.cli.console.forms import ACTOR, confirm, require_reviewed, shown_until
 from amends.cli.console.pages.sagas import list_request, require_known_filters
 from amends.cli.console.rollbacks import SAMPLE_SIZE
 from amends.cli.console.visit import Visit
@@ -55,12 +55,7 @@ async def rerun_one(visit: Visit) -> Response:
 async def rerun_matching(visit: Visit) -> Response:
     """The form shows what the filters select. The run leaves out sagas that have rolled back since."""
     require_known_filters(visit, *OPTIONS)
-    until_ns = math.inf
-    if visit.submitted:
-        shown_ns = visit.form.get("until", "")
-        if not (shown_ns.isdecimal() and len(shown_ns) < 20):
-            raise CommandError("The form is incomplete. Reload it and try again.")
-        until_ns = int(shown_ns)
+    until_ns = shown_until(visit) if visit.submitted else math.inf
 
     command = _command(visit)
     run = BulkRerun(visit.api, command)
@@ -68,6 +63,7 @@ async def rerun_matching(visit: Visit) -> Response:
 
     async def apply(reason: str) -> str:
         require_reviewed(visit, run.versions.total())
+        run.keep_startable()
         # `run` holds this message, and copies it for each saga.
         command.reason = reason
         return visit.backend.add_job(Job(run, verb="rerun", reason=reason))

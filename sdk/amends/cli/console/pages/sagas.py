@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from starlette.responses import Response
 
+from amends._client.batches import SagaCounts, add_up
 from amends._client.filters import SAGA_FILTERS, Kind, filter_names
 from amends._protocol.definitions.child_sagas import child_calls
 from amends._protocol.definitions.step_forms import Form, form_of
@@ -30,16 +31,22 @@ from amends.cli.operator.filters import saga_filters
 from amends.cli.operator.functions import Details
 from amends.cli.operator.labels import awaits_child
 from amends.cli.operator.payloads import SagaEncoder
-from amends.cli.operator.summary import Row, Summary, excerpt, has_failed, summarize
+from amends.cli.operator.summary import Row, Summary, excerpt, has_failed, letter_examples, summarize
 from amends.cli.operator.timeline import Timeline, timeline
 from amends.errors import CoordinatorError, CoordinatorUnavailableError, InvalidRequestError
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, RerunSagaRequest
 from amends.v1.saga_definition_pb2 import SagaDefinition
 from amends.v1.saga_pb2 import Intent, Saga
-from amends.v1.saga_service_pb2 import GetSagaRequest, ListSagasRequest, ListSagasResponse
+from amends.v1.saga_service_pb2 import (
+    CountSagasRequest,
+    CountSagasResponse,
+    GetSagaRequest,
+    ListSagasRequest,
+    ListSagasResponse,
+)
 
 PAGE_SIZE = 25
-MAX_COUNT = 500
+MAX_GIVEN_UP_COUNT = 500
 CALLS_PER_PAGE = 50
 OPEN_STATES = (Intent.STATE_PENDING, Intent.STATE_WAITING, Intent.STATE_PARKED)
 MAX_CHILDREN = 10
@@ -84,14 +91,32 @@ async def _add_typed_status(api: Connection, saga: Saga) -> None:
             saga.status_json = current.status_json
 
 
-async def _count(api: Connection, request: ListSagasRequest, page: ListSagasResponse) -> tuple[int, bool]:
-    """Return how many sagas match, given the first page, and whether there may be more. The API has no count."""
-    if not page.next_page_token:
-        return len(page.sagas), False
-    request.page_token = page.next_page_token
-    request.page_size = MAX_COUNT - len(page.sagas)
-    rest = await api.call(api.sagas.ListSagas, request)
-    return len(page.sagas) + len(rest.sagas), bool(rest.next_page_token)
+class Matches(NamedTuple):
+    """The sagas that match a list's filters. If it `is_partial`, older ones may match too."""
+
+    total: int
+    outcomes: SagaCounts
+    is_partial: bool
+
+
+async def _count(api: Connection, request: ListSagasRequest, page: ListSagasResponse) -> Matches:
+    """Count the sagas that match, given the first page. `CountSagas` refuses the filter `given_up`."""
+    sagas = list(page.sagas)
+    page_token = page.next_page_token
+    if page_token and request.given_up:
+        request.page_token = page_token
+        request.page_size = MAX_GIVEN_UP_COUNT - len(sagas)
+        rest = await api.call(api.sagas.ListSagas, request)
+        sagas += rest.sagas
+        page_token = rest.next_page_token
+    elif page_token:
+        counted = await api.call(api.sagas.CountSagas, CountSagasRequest(filter=request))
+        total = sum(group.count for group in counted.groups)
+        if total >= len(sagas):  # The list's search for stalled sagas may have gone further than one page of the count.
+            return Matches(total, add_up(counted.groups), bool(counted.next_page_token))
+
+    groups = (CountSagasResponse.Group(state=saga.state, has_rerun=bool(saga.rerun_saga_id), count=1) for saga in sagas)
+    return Matches(len(sagas), add_up(groups), bool(page_token))
 
 
 def require_known_filters(visit: Visit, *options: str) -> None:
@@ -115,7 +140,7 @@ async def saga_detail(visit: Visit) -> Response:
     api = visit.api
     revealed = "reveal" in visit.query and visit.api is not visit.backend.reader
     saga_reader = visit.unmasked if revealed else api
-    saga = await saga_reader.get(visit.request.path_params["id"])
+    saga = await saga_reader.get(visit.request.path_params["id"], with_offers=visit.may_act)
     definition = SagaDefinition()
     if not saga.client_driven:
         definition = await visit.api.definition(saga.definition_name, saga.definition_version)
@@ -131,6 +156,10 @@ async def saga_detail(visit: Visit) -> Response:
         nested_children(api, saga, summary, now),
     )
 
+    shown_letters = letter_examples([letter for letter in saga.dead_letters if not letter.HasField("close_time")])
+    if visit.may_act:
+        await asyncio.gather(*map(api.add_offers, shown_letters))
+
     events = timeline(saga, now, summary)
     settled = {intent.step for intent in saga.intents if intent.state not in OPEN_STATES and not saga.function}
     pending = [intent for intent in saga.intents if intent.state == Intent.STATE_PENDING]
@@ -141,6 +170,7 @@ async def saga_detail(visit: Visit) -> Response:
         timeline=events,
         positions=_positions(events, *(child.timeline for child in nested.values())),
         nested=nested,
+        shown_letters=shown_letters,
         has_child_steps=any(child_calls(definition)) or any(intent.child_saga_id for intent in saga.intents),
         texts=texts,
         audit=audit,

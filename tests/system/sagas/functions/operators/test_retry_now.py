@@ -14,6 +14,7 @@ from amends.cli.console.pages import sagas as saga_pages
 from amends.cli.operator import retries
 from amends.cli.operator.labels import awaits_retry
 from amends_coordinator.engine import waits as engine_waits
+from amends_coordinator.grpc_api.servicers import listing
 from tests.support.scenarios.operator_client import OperatorClient
 from tests.support.scenarios.races import serving
 from tests.support.waiting import pause
@@ -228,8 +229,8 @@ async def test_a_filtered_list_has_a_count_and_errors(node, browser, monkeypatch
     assert "4 sagas match" in text
     assert text.count("raised ConnectionError") == 2
 
-    monkeypatch.setattr(saga_pages, "MAX_COUNT", 3)
-    assert "At least 3 sagas match" in await text_of(browser, "/sagas?definition=purchase")
+    monkeypatch.setattr(listing, "COUNT_BATCH", 3)
+    assert "3+ sagas match" in await text_of(browser, "/sagas?definition=purchase")
 
 
 async def test_a_compensation_is_called_by_the_name_of_its_function(node, browser):

@@ -1,0 +1,45 @@
+"""The abort of all the sagas that a list shows."""
+
+from starlette.responses import Response
+
+from amends.cli.console.forms import ACTOR, confirm, read_rate, require_reviewed, shown_until
+from amends.cli.console.pages.sagas import list_request, require_known_filters
+from amends.cli.console.visit import Visit
+from amends.cli.operator.aborts import ABORT_RATE_PER_S, BulkAbort
+from amends.cli.operator.bulk import Job
+from amends.cli.operator.errors import CommandError
+from amends.v1.saga_service_pb2 import AbortSagaRequest, ListSagasRequest
+
+
+async def abort_matching(visit: Visit) -> Response:
+    """The form shows what the filters select. The run leaves out sagas that have started since."""
+    require_known_filters(visit)
+    filters = list_request(visit)
+    if not filters.ByteSize():
+        raise CommandError("A bulk abort needs a filter, such as a definition or a label.")
+
+    until_ns = shown_until(visit) if visit.submitted else await _newest_start_ns(visit)
+    if not filters.HasField("latest_create_time") or until_ns < filters.latest_create_time.ToNanoseconds():
+        filters.latest_create_time.FromNanoseconds(max(until_ns, filters.earliest_create_time.ToNanoseconds()))
+
+    command = AbortSagaRequest(claimed_actor=ACTOR)
+    run = BulkAbort(visit.api, command, rate_per_s=read_rate(visit) if visit.submitted else ABORT_RATE_PER_S)
+    await run.select(filters)
+
+    async def apply(reason: str) -> str:
+        # The sagas of a running batch commit all the time, so only a larger count needs another confirmation.
+        shown = visit.form.get("total", "")
+        if not (shown.isdecimal() and len(shown) < 10 and 0 < run.progress.total <= int(shown)):
+            require_reviewed(visit, run.progress.total)
+        # `run` holds this message, and copies it for each saga.
+        command.reason = reason
+        return visit.backend.add_job(Job(run, verb="abort", reason=reason))
+
+    values = {"run": run, "until": until_ns, "rate": ABORT_RATE_PER_S}
+    return await confirm(visit, "abort_matching", apply, back=visit.url("/sagas"), **values)
+
+
+async def _newest_start_ns(visit: Visit) -> int:
+    """Read the time from the ledger, because the console's clock may differ from the coordinator's."""
+    page = await visit.api.call(visit.api.sagas.ListSagas, ListSagasRequest(page_size=10))
+    return max((saga.create_time.ToNanoseconds() for saga in page.sagas), default=0)
