@@ -1,19 +1,22 @@
 """Transcripts of sagas whose calls are child sagas."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
 
-from amends_coordinator.core.children import parent_link, with_links
+from amends_coordinator.core.children import check_added_child, parent_link, with_links
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.commands import Terminate
+from amends_coordinator.core.model.commands import CommandRefusedError, Terminate
 from amends_coordinator.core.model.events import Woken
 from amends_coordinator.core.model.links import MAX_ID_LENGTH, Parent, derived_id
 from amends_coordinator.core.model.states import ACTION
 from amends_coordinator.core.operations.command_rules import decide_command
+from tests.support.core.functions import added_call, function_of
 from tests.support.core.sagas import at, child, pivot, read, retriable, saga_of, step, undone_by_child
 from tests.support.core.stories import play
+from tests.support.work import counting_lines
 
 pytestmark = pytest.mark.unit
 
@@ -355,3 +358,35 @@ def test_nested_fan_outs_share_the_room_for_descendants() -> None:
 def test_long_ids_fit_the_limit_and_stay_distinct() -> None:
     ids = {derived_id("o" * MAX_ID_LENGTH, label, number) for label in ("ship", "ship-undo") for number in (1, 2)}
     assert [len(each) for each in ids] == [MAX_ID_LENGTH] * 4
+
+
+def function_with_children(count, room):
+    added = added_call(SHIP)
+    steps = [structs.replace(added, name=f"ship{number}") for number in range(count)]
+    saga = function_of()
+    parent = Parent(saga_id="top", step="group", direction=ACTION, is_awaited=True, room=room)
+    return with_links(structs.replace(saga, plan=saga.plan.extended(steps)), parent)
+
+
+def room_of_step(saga, number):
+    return parent_link(saga, SimpleNamespace(step=f"ship{number}", direction=ACTION)).room
+
+
+def test_children_of_a_function_get_shrinking_shares_until_its_room_is_used() -> None:
+    saga = function_with_children(58, room=84)
+    assert [room_of_step(saga, number) for number in range(58)] == [21, 3, 2] + [1] * 55
+    check_added_child(function_with_children(60, room=84), SHIP)
+
+    with pytest.raises(CommandRefusedError, match="has used its share"):
+        check_added_child(function_with_children(61, room=84), SHIP)
+
+
+def test_a_late_child_of_a_function_takes_as_many_lines_as_an_early_one() -> None:
+    costs = set()
+    for count in (150, 1_850):
+        saga = function_with_children(count, room=100_000)
+        with counting_lines() as lines:
+            check_added_child(saga, SHIP)
+            room_of_step(saga, count - 1)
+        costs.add(lines.count)
+    assert len(costs) == 1
