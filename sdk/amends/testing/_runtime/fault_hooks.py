@@ -52,6 +52,7 @@ class JournalingHooks(CoordinatorHooks):
         self._later = later
         self._written = written
         self._died = died
+        self._seen_states: set[tuple[str, ...]] = set()
         self.is_dead = False
         self.leaves_calls_behind = False
 
@@ -86,10 +87,21 @@ class JournalingHooks(CoordinatorHooks):
         async def committing() -> T:
             result = await commit()
             self._note(Written(site))
+            self._note_progress(site)
             self._written()
             return result
 
         return await self._fault.write(site, committing)
+
+    def _note_progress(self, site: WriteSite) -> None:
+        """A saga or a call that reaches a new state makes progress. A call that is repeated for ever does not."""
+        states: set[tuple[str, ...]] = {
+            (site.saga_id, change.step, change.direction.value, change.state) for change in site.changes
+        }
+        states.add((site.saga_id, site.state))
+        if not states <= self._seen_states:
+            self._seen_states |= states
+            cast("VirtualLoop", asyncio.get_running_loop()).note_progress()
 
     def skipped(self, idle_s: float) -> None:
         """Keep a saga's timer from using up the run's duration."""

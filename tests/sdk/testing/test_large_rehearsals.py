@@ -1,0 +1,58 @@
+"""A rehearsal that runs many sagas at one instant of virtual time."""
+
+import time
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from amends import RunningSaga, Service
+from amends.testing import Rehearsal, StuckError, run
+from amends.testing._runtime import virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+HOUR = timedelta(hours=1)
+
+shop = Service("large.Shop", barrier=False)
+machine = SimpleNamespace(lost_s=0.0)
+
+
+@shop.step
+async def work(number: int) -> None:
+    machine.lost_s += virtual_time.PATIENCE_S / 3
+
+
+@shop.saga(timeout=HOUR)
+async def line(saga: RunningSaga, number: int) -> None:
+    await saga.pivot(work(number))
+
+
+@pytest.fixture
+def slow_machine(monkeypatch):
+    """Let the loop's real clock include `machine.lost_s`."""
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + machine.lost_s, sleep=time.sleep)
+    monkeypatch.setattr(virtual_time, "time", clock)
+
+
+@pytest.mark.usefixtures("slow_machine")
+def test_sagas_that_make_progress_are_not_stuck():
+    async def main():
+        async with Rehearsal({"shop": [shop]}) as rehearsal:
+            for number in range(6):
+                await rehearsal.client.run(line(number))
+            return await rehearsal.client.count()
+
+    assert run(main).committed == 6
+
+
+@pytest.mark.usefixtures("slow_machine")
+def test_a_loop_that_only_repeats_a_start_is_stuck():
+    async def main():
+        async with Rehearsal({"shop": [shop]}) as rehearsal:
+            while True:
+                await rehearsal.client.run(line(1), saga_id="line")
+                machine.lost_s += 1
+
+    with pytest.raises(StuckError, match="was paused"):
+        run(main)
