@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from amends._warnings.emitting import Collector, current_collector
+from amends_coordinator.calls.participants import PILE_UP_CALLS
 from amends_coordinator.calls.tls import Secrets
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.states import Outcome
@@ -21,6 +23,7 @@ class OneStatic:
     """A directory with one static participant, which may move."""
 
     connection: StaticConnection
+    capacity: int = 0
 
     def serving(self, service: str) -> Sequence[str]:
         """See the port."""
@@ -37,7 +40,7 @@ class OneStatic:
                 participant="bank",
                 instance_id="static",
                 address=self.connection.target,
-                capacity=0,
+                capacity=self.capacity,
                 lease_end_time=Instant(2**60),
                 connection=self.connection,
             )
@@ -70,6 +73,29 @@ async def test_baggage_is_sent_only_if_the_registration_asks(forward_baggage, ex
         async with calling(directory) as participants:
             await participants.call(structs.replace(compensation(), baggage="user=ann"))
     assert received[0].get("baggage") == expected
+
+
+@pytest.mark.parametrize(
+    ("call_count", "capacity", "has_key", "warning_count"),
+    [
+        pytest.param(PILE_UP_CALLS + 1, 0, True, 1, marks=pytest.mark.provokes("unlimited-participant")),
+        (PILE_UP_CALLS - 1, 0, True, 0),
+        (PILE_UP_CALLS, 100, True, 0),
+        (PILE_UP_CALLS, 0, False, 0),
+    ],
+)
+async def test_keyed_calls_that_pile_up_get_one_warning(call_count, capacity, has_key, warning_count) -> None:
+    request = structs.replace(compensation(), has_fairness_key=has_key)
+    collector = Collector()
+    async with listening([]) as address, calling(OneStatic(StaticConnection(target=address), capacity)) as participants:
+        await participants.call(request)  # connects
+        slots = [await participants.slot(request) for _ in range(call_count)]
+        with current_collector.set(collector):
+            for slot in slots:
+                await participants.attempt(request, slot)
+
+    assert len(collector.notices) == warning_count
+    assert all("`amends participant add bank` with --capacity" in str(notice) for notice in collector.notices)
 
 
 async def test_echoed_header_is_redacted() -> None:
