@@ -255,6 +255,10 @@ bench-outage: $(VENV)/.ready ## Measure bursts, sagas whose vendor is down, and 
 bench-schedule: $(VENV)/.ready ## Run a tick for 1,000 tenants through a kill, on PostgreSQL (ARGS="--tenants 10000")
 	@$(RUN)/python -m benchmarks.bench_schedule $(ARGS)
 
+.PHONY: bench-batch
+bench-batch: $(VENV)/.ready ## Cancel a batch of 2,000 lines halfway, after a kill, on PostgreSQL (ARGS="--lines 20000")
+	@$(RUN)/python -m benchmarks.bench_batch $(ARGS)
+
 .PHONY: bench-status
 bench-status: $(VENV)/.ready ## Measure a poll of a status at 10 and 1,000 steps (1 minute)
 	@$(RUN)/python -m benchmarks.bench_status $(ARGS)

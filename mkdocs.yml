@@ -91,6 +91,7 @@ nav:
       - guides/defining-sagas.md
       - guides/long-steps.md
       - guides/child-sagas.md
+      - guides/batches.md
       - guides/overlapping-sagas.md
       - guides/client-driven.md
       - guides/schedules.md

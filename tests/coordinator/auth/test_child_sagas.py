@@ -81,6 +81,19 @@ async def test_starting_a_parent_needs_the_definitions_of_its_descendants(teams)
     assert started.parent_step == "go"
 
 
+async def test_a_count_needs_the_grants_of_a_list(teams):
+    await teams["b"].register(parent("b-tour", b_definition(), "owner", "card", input_type="b.v1.Order"))
+    await teams["b"].start("b-tour", order(), saga_id="b-1", wait_s=30)
+
+    def count(principal, name=""):
+        return teams[principal].sagas.CountSagas(pb.CountSagasRequest(filter={"definition_name": name}))
+
+    for call in (count("b"), count("a", "b-order")):
+        assert "PERMISSION_DENIED" in await refusal(call)
+    assert [group.count for group in (await count("b", "b-order")).groups] == [1]
+    assert sum(group.count for group in (await count("viewer")).groups) == 2
+
+
 async def test_a_parent_filter_shows_no_saga_that_the_caller_could_not_list(teams):
     await teams["b"].register(parent("b-tour", b_definition(), "owner", "card", input_type="b.v1.Order"))
     await teams["b"].start("b-tour", order(), saga_id="b-1", wait_s=30)

@@ -26,6 +26,8 @@ def edge_values(field):
         return [-1, 2**31 - 1]
     if field.name == "labels":
         return [{"a": text} for text in TEXTS]
+    if field.message_type is pb.ListSagasRequest.DESCRIPTOR:
+        return [{inner.name: value} for inner in field.message_type.fields for value in edge_values(inner)]
     if field.message_type is not None and field.message_type.name in ("Timestamp", "Duration"):
         return [{"seconds": seconds} for seconds in (FIRST_SECOND, -1, 316_000_000, LAST_SECOND, 2**63 - 1)]
     return []

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from amends._protocol.definitions.child_sagas import (
+    BATCH_ADVICE,
     CHILDREN_LIMIT_BYTES,
     MAX_DEPTH,
     TOO_DEEP,
@@ -16,7 +17,7 @@ from amends_coordinator.definitions.protobuf.schema import Schema
 
 _CHILD_FIELDS = ("saga", "request", "detached")
 _KINDS_WITHOUT_EFFECTS = (pb.STEP_KIND_READ_ONLY, pb.STEP_KIND_WAIT)
-_UNDO_ADVICE = "give it a compensation, or make it a pivot or retriable, which passes the point of no return"
+_UNDO_ADVICE = f"give it a compensation. {BATCH_ADVICE}"
 _HANDLER_FIELDS = ("name", "kind", "action", "participant", "guarantee")
 
 

@@ -49,6 +49,7 @@ from amends._definition.saga import Saga
 from amends._payloads import to_repeatable
 from amends._payloads.protos.descriptors import descriptor_set, serialized_set
 from amends._protocol.batching import DescriptorSet
+from amends._protocol.definitions.child_sagas import BATCH_ADVICE
 from amends.errors import DefinitionError, UnknownFieldError
 from amends.v1.saga_definition_pb2 import Step
 from amends.v1.saga_service_pb2 import AnnounceStepRequest, CommitSagaRequest, ExecuteStepRequest
@@ -242,17 +243,16 @@ class StepRequests:
         sides.add_to(step)
 
         if step.kind is StepKind.COMPENSATABLE and not can_be_undone(step):
-            last_resort = "pivot() and retriable()" if self.scope.is_function else "The steps of commit()"
             if has_child(step):
-                remedy = "a child that has committed never rolls back, so pass compensation=, which may be a saga too"
-            else:
-                remedy = (
-                    f"pass compensation=, or declare one for {action.full_name}. Pass compensation=False if its effect"
-                    " may stay, or read_only=True if it has none"
+                raise DefinitionError(
+                    f"step {name!r} can't be undone: a child that has committed never rolls back, so pass"
+                    f" compensation=, which may be a saga too. {BATCH_ADVICE}"
                 )
+            last_resort = "pivot() and retriable()" if self.scope.is_function else "The steps of commit()"
             raise DefinitionError(
-                f"step {name!r} can't be undone: {remedy}. {last_resort} need no compensation, but pass the point of no"
-                " return"
+                f"step {name!r} can't be undone: pass compensation=, or declare one for {action.full_name}. Pass"
+                f" compensation=False if its effect may stay, or read_only=True if it has none. {last_resort} need no"
+                " compensation, but pass the point of no return"
             )
 
         built = self.build(fragment)

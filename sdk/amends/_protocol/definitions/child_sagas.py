@@ -15,6 +15,11 @@ CHILDREN_LIMIT_BYTES = 3_000_000
 """Of a definition's resolved children together. A reference of a few bytes may stand for megabytes."""
 MAX_DEPTH = 8
 """The most generations below a saga that a client started."""
+BATCH_ADVICE = (
+    "If each child should stand on its own, as the lines of a bulk order do, start them with one label and no parent:"
+    ' see "Run a batch" in the amends manual'
+)
+"""Ends each error about a child without a compensation."""
 TOO_DEEP = f"child sagas nest more than {MAX_DEPTH} generations deep"
 REGISTRATION_LIMIT_BYTES = 4 << 20
 """The largest request that a coordinator with default settings accepts."""

@@ -242,6 +242,22 @@ async def test_each_filter_alone_and_with_state_and_time(ledger: Ledger) -> None
     assert await disagreements(ledger, COMBINED, limit=LIMIT) == []
 
 
+async def test_a_count_covers_the_sagas_of_the_list_once(ledger: Ledger) -> None:
+    sagas = await fill(ledger)
+    for name in ("nothing", "definition", "version"):
+        wanted, test = ALONE[name]
+        counted, before = await ledger.count_sagas(wanted, limit=LIMIT, before=None)
+        while before is not None:
+            page, before = await ledger.count_sagas(wanted, limit=LIMIT, before=before)
+            counted += page
+
+        assert sorted(counted) == sorted(
+            (each.id, each.state, each.failure.reason if each.failure else "", each.attention_required)
+            for each, chosen in sagas
+            if test(each, chosen)
+        )
+
+
 async def test_short_pages_omit_no_saga(storage: LedgerStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "PROBE", 3)
     monkeypatch.setattr(listing, "FIRST_SLICE", 2)

@@ -1,0 +1,224 @@
+"""A reseller counts the lines of a bulk order, lists the failures and cancels the rest."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from amends import InvalidRequestError, Rejected, RunningSaga, SagaCounts, Service
+from amends._client.batches import ABORTS_AT_ONCE
+from amends.testing import Rehearsal
+from amends_coordinator.grpc_api.servicers import listing
+from tests.support.virtual_time import on_virtual_time
+
+pytestmark = [pytest.mark.scenario, pytest.mark.virtual_time]
+
+HOUR = timedelta(hours=1)
+LABELS = {"order": "acme/7"}
+ORDER = {"definition": "activate", "labels": LABELS}
+
+shop = Service("bulk.Shop", barrier=False)
+reserved = set()
+charged = set()
+
+
+@shop.step
+async def reserve(number: int) -> None:
+    reserved.add(number)
+
+
+@reserve.compensate
+async def release(number: int) -> None:
+    reserved.discard(number)
+
+
+@shop.step(concurrency=2, compensation=False)
+async def provision(number: int) -> None:
+    await asyncio.sleep(1)
+
+
+@shop.step
+async def charge(number: int) -> None:
+    if number % 10 == 7:
+        raise Rejected("declined", reason="CARD_DECLINED")
+    charged.add(number)
+
+
+@shop.step
+async def transfer(number: int) -> None:
+    await asyncio.sleep(4)
+    if number % 2:
+        raise Rejected("returned", reason="RETURNED")
+
+
+@shop.saga(timeout=HOUR)
+async def activate(saga: RunningSaga, number: int) -> None:
+    await saga.call(reserve(number))
+    await saga.call(provision(number))
+    await saga.pivot(charge(number))
+
+
+@shop.saga(timeout=HOUR)
+async def welcome(saga: RunningSaga, number: int) -> None:
+    await saga.sleep("later", timedelta(minutes=1))
+
+
+@shop.saga(timeout=HOUR)
+async def subscribe(saga: RunningSaga, number: int) -> None:
+    await saga.pivot(charge(number))
+    await saga.retriable(welcome(number))
+
+
+@shop.saga(timeout=HOUR)
+async def pay_out(saga: RunningSaga, number: int) -> None:
+    await saga.pivot(transfer(number))
+
+
+@shop.saga(timeout=HOUR, lock_timeout=HOUR)
+async def install(saga: RunningSaga, number: int, lane: str) -> None:
+    await saga.call(reserve(number))
+    await saga.sleep("visit", timedelta(minutes=10))
+    await saga.pivot(charge(number))
+
+
+install.lock("lane", install.input.lane)
+
+
+def rehearsed(test):
+    async def main(**arguments):
+        reserved.clear()
+        charged.clear()
+        async with Rehearsal({"shop": [shop]}) as rehearsal:
+            await test(rehearsal, rehearsal.client, **arguments)
+
+    return on_virtual_time(test, main, supplied_count=2)
+
+
+async def submit(client, numbers, line=activate, labels=LABELS):
+    starts = (client.start(line(number), saga_id=f"line-{number}", labels=labels) for number in numbers)
+    await asyncio.gather(*starts)
+
+
+async def finished(client, **filters):
+    for delay_s in (2**power for power in range(12)):
+        counts = await client.count(**filters)
+        if not counts.unfinished:
+            return counts
+        await asyncio.sleep(delay_s)
+    pytest.fail(f"some sagas never end: {counts}")
+
+
+@pytest.mark.slow
+@rehearsed
+async def test_progress_moves_and_adds_up_over_several_pages(rehearsal, client, monkeypatch):
+    monkeypatch.setattr(listing, "COUNT_BATCH", 5)
+    await submit(client, range(12))
+
+    seen = set()
+    while (counts := await client.count(**ORDER)).unfinished:
+        assert counts.committed + counts.compensated + counts.unfinished == 12
+        seen.add(counts.committed)
+        await asyncio.sleep(1)
+
+    assert len(seen) > 4
+    assert counts == SagaCounts(committed=11, compensated=1, reasons={"CARD_DECLINED": 1})
+    assert [line.saga_id async for line in client.list(**ORDER, states=["failed"])] == ["line-7"]
+
+
+@rehearsed
+async def test_a_repeated_order_starts_only_the_missing_lines(rehearsal, client):
+    await submit(client, range(3))
+    rehearsal.kill()
+    await submit(client, range(6))
+
+    assert await finished(client, **ORDER) == SagaCounts(committed=6)
+
+
+@rehearsed
+async def test_a_cancel_keeps_the_finished_lines_and_spares_other_orders(rehearsal, client):
+    await submit(client, range(20, 32))
+    await submit(client, [100], labels={"order": "acme/8"})
+    await asyncio.sleep(1.5)
+
+    await client.abort_all(**ORDER, reason="cancelled by the reseller")
+    await client.abort_all(**ORDER)
+
+    counts = await finished(client, **ORDER)
+    assert 1 <= counts.committed <= 4
+    assert counts.reasons == {"ABORTED": 12 - counts.committed}
+    assert await finished(client, labels={"order": "acme/8"}) == SagaCounts(committed=1)
+    assert reserved == charged
+    assert len(charged) == counts.committed + 1
+
+
+@rehearsed
+async def test_a_cancel_reaches_the_lines_that_wait_for_their_lane(rehearsal, client):
+    await submit(client, range(6), line=lambda number: install(number, f"lane-{number % 2}"))
+    await asyncio.sleep(60)
+    assert reserved == {0, 1}
+
+    await client.abort_all(lock=("lane", "lane-0"))
+    assert await finished(client, labels=LABELS) == SagaCounts(committed=3, compensated=3, reasons={"ABORTED": 3})
+    assert reserved == charged == {1, 3, 5}
+
+
+@rehearsed
+async def test_a_cancel_by_label_lets_a_child_after_the_pivot_finish(rehearsal, client):
+    await submit(client, [0], line=subscribe)
+    await asyncio.sleep(10)
+    assert await client.count(labels=LABELS) == SagaCounts(unfinished=2)
+    assert await client.count(labels=LABELS, definition="subscribe") == SagaCounts(unfinished=1)
+
+    await client.abort_all(labels=LABELS)
+    await asyncio.sleep(120)
+
+    assert await client.count(labels=LABELS) == SagaCounts(committed=2)
+
+
+@pytest.mark.slow
+@rehearsed
+async def test_pivots_in_flight_do_not_hold_a_cancel_up(rehearsal, client):
+    line_count = ABORTS_AT_ONCE + 2
+    await submit(client, range(line_count), line=pay_out)
+    await asyncio.sleep(1)
+
+    async with asyncio.timeout(1):
+        await client.abort_all(labels=LABELS)
+
+    assert [line.abort_pending async for line in client.list(labels=LABELS)] == [True] * line_count
+    counts = await finished(client, labels=LABELS)
+    assert counts.committed == counts.compensated == line_count // 2
+
+
+@pytest.mark.parametrize(
+    "filters",
+    [
+        {},
+        ORDER | {"labels": {}},
+        ORDER | {"labels": None},
+        ORDER | {"definition": ""},
+        ORDER | {"since": None},
+        ORDER | {"states": []},
+        ORDER | {"attention_required": False},
+        ORDER | {"lock": None},
+        ORDER | {"key": ""},
+        ORDER | {"reason": 7},
+    ],
+    ids=str,
+)
+@rehearsed
+async def test_an_empty_filter_aborts_nothing(rehearsal, client, filters):
+    await submit(client, [0])
+
+    with pytest.raises(InvalidRequestError):
+        await client.abort_all(**filters)
+
+    assert await finished(client, **ORDER) == SagaCounts(committed=1)
+
+
+@rehearsed
+async def test_a_misspelt_or_uncountable_filter_is_refused(rehearsal, client):
+    with pytest.raises(TypeError, match="'label'"):
+        await client.abort_all(definition="activate", label=LABELS)
+    with pytest.raises(InvalidRequestError, match="given_up"):
+        await client.count(given_up=True)
