@@ -88,10 +88,8 @@ def add(  # noqa: PLR0913, PLR0917 - one argument per option
 
     A static participant is a gRPC server that does not register itself. Its services come from --descriptors or
     --proto, or else from server reflection. Certificates, keys and tokens are names of files in the coordinator's
-    secrets directory (AMENDS_SECRETS_DIR). The command is safe to repeat.
-
-    Set --capacity to the number of calls that the server runs at once. Without it, a burst queues inside the server,
-    and fairness keys have no effect.
+    secrets directory (AMENDS_SECRETS_DIR). The command is safe to repeat. Set --capacity to the number of calls that
+    the server runs at once, or fairness keys have no effect there.
     """
     options = TlsOptions(
         ca_file=clean(ca_file),

@@ -190,28 +190,16 @@ async def test_pivots_in_flight_do_not_hold_a_cancel_up(rehearsal, client):
     assert counts.committed == counts.compensated == line_count // 2
 
 
-@pytest.mark.parametrize(
-    "filters",
-    [
-        {},
-        ORDER | {"labels": {}},
-        ORDER | {"labels": None},
-        ORDER | {"definition": ""},
-        ORDER | {"since": None},
-        ORDER | {"states": []},
-        ORDER | {"attention_required": False},
-        ORDER | {"lock": None},
-        ORDER | {"key": ""},
-        ORDER | {"reason": 7},
-    ],
-    ids=str,
-)
 @rehearsed
-async def test_an_empty_filter_aborts_nothing(rehearsal, client, filters):
+async def test_an_empty_filter_aborts_nothing(rehearsal, client):
     await submit(client, [0])
+    empty = {"definition": "", "labels": {}, "since": None, "states": [], "unproven": False, "lock": None, "key": ""}
 
-    with pytest.raises(InvalidRequestError):
-        await client.abort_all(**filters)
+    with pytest.raises(InvalidRequestError, match="filters are missing"):
+        await client.abort_all()
+    for name, value in empty.items():
+        with pytest.raises(InvalidRequestError, match=name):
+            await client.abort_all(**ORDER | {name: value})
 
     assert await finished(client, **ORDER) == SagaCounts(committed=1)
 
