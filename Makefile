@@ -68,6 +68,10 @@ stack-demo: $(VENV)/.ready ## Run four orders through a Django shop with an embe
 fulfilment-demo: $(VENV)/.ready ## Run four orders that fan out into shipment sagas, and audit them
 	@$(RUN)/python -m tools.demos.fulfilment
 
+.PHONY: repair-demo
+repair-demo: $(VENV)/.ready ## Correct the address of a stopped saga, which then commits with its first payment
+	@$(RUN)/python -m tools.demos.repair
+
 .PHONY: agent-demo
 agent-demo: $(VENV)/.ready ## Run four orders through an ADK agent pipeline and audit the results
 	@$(RUN)/python -m tools.demos.agent_shop.pipeline
