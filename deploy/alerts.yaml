@@ -108,6 +108,9 @@ groups:
       - record: amends:saga_running:max
         expr: max by (job, state) (amends_saga_running)
 
+      - record: amends:saga_stopped:max
+        expr: max by (job) (amends_saga_stopped)
+
       - record: amends:dead_letter_open:max
         expr: max by (job) (amends_dead_letter_open)
 
@@ -146,6 +149,16 @@ groups:
           summary: "{{ $value }} sagas could not be compensated"
           description: Their effects are partly applied until an operator retries or resolves their dead letters.
           runbook: docs/guides/alerts.md#amendscompensationfailed
+
+      # Lower the severity if your `repair_timeout` lasts until the next working day.
+      - alert: AmendsSagaStopped
+        expr: last_over_time(amends:saga_stopped:max[10m]) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $value }} sagas have failed and wait for a retry"
+          description: Each keeps its work and its locks, and rolls back when its repair_timeout ends.
+          runbook: docs/guides/alerts.md#amendssagastopped
 
       - alert: AmendsDeadLetterOpen
         expr: last_over_time(amends:dead_letter_open:max[10m]) > 0

@@ -30,6 +30,25 @@ tests:
       - alertname: AmendsCompensationFailed
         eval_time: 3m
 
+  - name: a stopped saga fires at once, and ends when it is retried
+    interval: 15s
+    input_series:
+      - series: amends_saga_stopped{job="shop", instance="n-1"}
+        values: 0 2 0
+    alert_rule_test:
+      - alertname: AmendsSagaStopped
+        eval_time: 0s
+      - alertname: AmendsSagaStopped
+        eval_time: 15s
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop}
+            exp_annotations:
+              summary: 2 sagas have failed and wait for a retry
+              description: Each keeps its work and its locks, and rolls back when its repair_timeout ends.
+              runbook: docs/guides/alerts.md#amendssagastopped
+      - alertname: AmendsSagaStopped
+        eval_time: 30s
+
   - name: an open dead letter fires at once and ends when it is closed; after a month it is urgent
     interval: 15s
     input_series:

@@ -127,6 +127,14 @@ async def failed_compensation(follow, site, **_):
     await follow(site.terminal, *patterns, values={"ID": "retried", "LETTER": letters})
 
 
+@situation("AmendsSagaStopped")
+async def stopped_saga(follow, site, **_):
+    handle = await site.start("stopped", {"b/action": [NO]}, repair_timeout=HOUR)
+    patterns = ("^stopped .* rolls back at", "stopped: rolls back at", "run again: b")
+    await follow(site.terminal, *patterns, values={"ID": "stopped"})
+    await handle.result()
+
+
 @situation("AmendsDeadLetterOpen")
 async def open_dead_letter(follow, site, **_):
     await follow(site.terminal, f"^{await site.fail_compensation('open')} .* REFUSED")

@@ -48,10 +48,15 @@ def steps(
     undo_retry: Retry = QUICK,
     by_key: bool = False,
     timeout: timedelta = timedelta(minutes=5),
+    repair_timeout: timedelta | None = None,
 ) -> ScenarioSaga:
     """Build a chain of compensatable steps. With `by_key`, compensations use the action's key."""
     saga: ScenarioSaga = Saga(
-        "-".join(("scenario", *names)), input=ScenarioInput, output=ScenarioOutput, timeout=timeout
+        "-".join(("scenario", *names)),
+        input=ScenarioInput,
+        output=ScenarioOutput,
+        timeout=timeout,
+        repair_timeout=repair_timeout,
     )
 
     consent = {"on_unknown": OnUnknown.COMPENSATE} if by_key else {}
