@@ -17,6 +17,9 @@ def activity(
     saga: Saga, open_intents: Sequence[Intent], keys: Mapping[tuple[SagaId, StepName], str] = frozendict()
 ) -> str:
     """Return `Saga.activity`. The first item of a fan-out stands for the others."""
+    if saga.is_stopped and saga.state is RUNNING:  # Its function is parked too, but needs no operator of its own.
+        return "undoing steps for a retry" if saga.repair and saga.repair.rewound is not None else "stopped"
+
     subjects_by_verb: dict[str, list[str]] = {}
     described: set[str] = set()
     for intent in open_intents:

@@ -21,8 +21,8 @@ from amends.v1.operator_service_pb2 import (
     ResolveDeadLetterResponse,
     RetryDeadLetterRequest,
     RetryDeadLetterResponse,
-    RunSagaNowRequest,
-    RunSagaNowResponse,
+    RetrySagaRequest,
+    RetrySagaResponse,
     TerminateSagaRequest,
     TerminateSagaResponse,
 )
@@ -95,7 +95,7 @@ class SagaApi:
                         "ListDeadLetters": self._method(self._letters, ListDeadLettersRequest),
                         "RetryDeadLetter": self._method(self._retry, RetryDeadLetterRequest),
                         "ResolveDeadLetter": self._method(self._resolve, ResolveDeadLetterRequest),
-                        "RunSagaNow": self._method(self._run_now, RunSagaNowRequest),
+                        "RetrySaga": self._method(self._retry_saga, RetrySagaRequest),
                         "TerminateSaga": self._method(self._terminate, TerminateSagaRequest),
                     },
                 ),
@@ -194,8 +194,8 @@ class SagaApi:
     def _resolve(self, request: ResolveDeadLetterRequest, _: grpc.ServicerContext) -> ResolveDeadLetterResponse:
         return ResolveDeadLetterResponse(saga=self._done(request, request.dead_letter_id.partition("/")[0]))
 
-    def _run_now(self, request: RunSagaNowRequest, _: grpc.ServicerContext) -> RunSagaNowResponse:
-        return RunSagaNowResponse(saga=self._done(request, request.saga_id))
+    def _retry_saga(self, request: RetrySagaRequest, _: grpc.ServicerContext) -> RetrySagaResponse:
+        return RetrySagaResponse(saga=self._done(request, request.saga_id))
 
     def _terminate(self, request: TerminateSagaRequest, _: grpc.ServicerContext) -> TerminateSagaResponse:
         return TerminateSagaResponse(saga=self._done(request, request.saga_id))

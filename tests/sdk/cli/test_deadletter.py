@@ -1,7 +1,8 @@
-"""The dead-letter commands, and `saga abort`, `run-now` and `terminate`."""
+"""The dead-letter commands, and `saga abort`, `retry` and `terminate`."""
 
 import shlex
 from pathlib import Path
+from uuid import UUID
 
 import grpc
 import pytest
@@ -18,7 +19,7 @@ from amends.v1.operator_service_pb2 import (
     ListDeadLettersResponse,
     ResolveDeadLetterRequest,
     RetryDeadLetterRequest,
-    RunSagaNowRequest,
+    RetrySagaRequest,
     TerminateSagaRequest,
 )
 from amends.v1.saga_pb2 import (
@@ -132,8 +133,8 @@ def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
             "saga order-1043: abort accepted; it is COMPENSATING",
         ),
         (
-            ["saga", "run-now", "order-1043"],
-            RunSagaNowRequest(saga_id="order-1043", claimed_actor="ada"),
+            ["saga", "retry", "order-1043", "--reason", "back"],
+            RetrySagaRequest(saga_id="order-1043", reason="back", claimed_actor="ada", request_id=UUID(int=1).hex),
             "due now; it is COMPENSATING\nopen dead letters: `amends deadletter list --saga order-1043`",
         ),
         (
@@ -144,8 +145,9 @@ def test_no_dead_letters(api: SagaApi, runner: CliRunner) -> None:
     ],
 )
 def test_command_request_and_output(
-    api: SagaApi, runner: CliRunner, command: list[str], request_sent: Message, text: str
+    api: SagaApi, runner: CliRunner, monkeypatch, command: list[str], request_sent: Message, text: str
 ) -> None:
+    monkeypatch.setattr("amends._client.retries.uuid4", lambda: UUID(int=1))
     api.sagas["order-1043"] = stuck_saga()
     done = runner.invoke(app, [*command, "--coordinator", api.address])
     assert done.exit_code == 0
@@ -155,7 +157,7 @@ def test_command_request_and_output(
 
 
 @pytest.mark.parametrize(("is_retrying", "result"), [(False, "no retries are scheduled"), (True, "due now")])
-def test_run_now_says_when_a_sleep_ends(api: SagaApi, runner: CliRunner, is_retrying: bool, result: str) -> None:
+def test_saga_retry_says_when_a_sleep_ends(api: SagaApi, runner: CliRunner, is_retrying: bool, result: str) -> None:
     saga = api.sagas["order-1043"] = stuck_saga()
     saga.state = saga.STATE_RUNNING
     del saga.intents[:]
@@ -163,15 +165,15 @@ def test_run_now_says_when_a_sleep_ends(api: SagaApi, runner: CliRunner, is_retr
     saga.intents.add(step="nap", state="STATE_WAITING", sleep_duration={"seconds": 60}, next_attempt_time=end)
     if is_retrying:
         saga.intents.add(step="pay", state="STATE_PENDING")
-    done = runner.invoke(app, ["saga", "run-now", "order-1043", "--coordinator", api.address])
+    done = runner.invoke(app, ["saga", "retry", "order-1043", "--reason", "back", "--coordinator", api.address])
     assert f"saga order-1043: {result}, and step nap still sleeps until 2100-06-" in done.stdout
 
 
-def test_run_now_without_scheduled_retries(api: SagaApi, runner: CliRunner) -> None:
+def test_saga_retry_without_scheduled_retries(api: SagaApi, runner: CliRunner) -> None:
     saga = stuck_saga()
     saga.state = saga.STATE_COMPENSATION_FAILED
     api.sagas["order-1043"] = saga
-    done = runner.invoke(app, ["saga", "run-now", "order-1043", "--coordinator", api.address])
+    done = runner.invoke(app, ["saga", "retry", "order-1043", "--reason", "back", "--coordinator", api.address])
     assert done.exit_code == 0
     assert done.stderr == ""
     assert "due now" not in done.stdout

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from google.protobuf import any_pb2
 
 from amends.errors import InvalidRequestError
-from amends.v1.saga_pb2 import OmittedPayload, Saga
+from amends.v1.saga_pb2 import Intent, OmittedPayload, Saga
 from amends.v1.saga_service_pb2 import GetSagaPayloadRequest, GetSagaPayloadResponse
 
 CONCURRENCY = 4
@@ -33,17 +33,9 @@ class _Omitted(NamedTuple):
 
 async def with_omitted_payloads(saga: Saga, fetch: _Fetch) -> Saga:
     """Replace each `OmittedPayload` in place. One stays if retention has removed its payload meanwhile."""
-    payloads = [saga.input, saga.output]
-    for intent in saga.intents:
-        payloads += (intent.request, intent.response)
-    omitted = [
-        _Omitted(payload, OmittedPayload.FromString(payload.value))
-        for payload in payloads
-        if payload.Is(OmittedPayload.DESCRIPTOR)
-    ]
-    if not omitted:
-        return saga
-    batches = list(_batches(omitted))
+    omitted = _omitted_among([saga.input, saga.output], saga.intents)
+    batches = list(_batches(omitted)) if omitted else []
+    batches += ([member] for member in _omitted_among([], saga.rewound_intents))  # These come one at a time.
 
     async def fill_all(batch: list[_Omitted]) -> None:
         while batch:
@@ -53,6 +45,16 @@ async def with_omitted_payloads(saga: Saga, fetch: _Fetch) -> Saga:
     for start in range(0, len(batches), CONCURRENCY):
         await asyncio.gather(*map(fill_all, batches[start : start + CONCURRENCY]))
     return saga
+
+
+def _omitted_among(payloads: list[any_pb2.Any], intents: Sequence[Intent]) -> list[_Omitted]:
+    for intent in intents:
+        payloads += (intent.request, intent.response)
+    return [
+        _Omitted(payload, OmittedPayload.FromString(payload.value))
+        for payload in payloads
+        if payload.Is(OmittedPayload.DESCRIPTOR)
+    ]
 
 
 def _batches(omitted: Sequence[_Omitted]) -> Iterator[list[_Omitted]]:

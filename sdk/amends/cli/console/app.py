@@ -60,7 +60,7 @@ COMMANDS: dict[str, Page] = {
     "/sagas/{id}/retry": commands.retry,
     "/sagas/{id}/resolve": commands.resolve,
     "/sagas/{id}/rerun": reruns.rerun_one,
-    "/sagas/{id}/run-now": retries.retry_one,
+    "/sagas/{id}/retry-saga": retries.retry_one,
     "/retries/new": retries.retry_matching,
     "/aborts/new": aborts.abort_matching,
     "/reruns/new": reruns.rerun_matching,

@@ -40,6 +40,7 @@ from amends.cli.operator.labels import (
     role_of,
     state_note,
     step_label,
+    stop_label,
     unheld_label,
     waiters_label,
 )
@@ -127,6 +128,7 @@ def environment() -> Environment:
         "some_of": some_of,
         "state_note": state_note,
         "step_label": step_label,
+        "stop_label": stop_label,
         "time_since": time_since,
         "unheld_label": unheld_label,
         "waiters_label": waiters_label,

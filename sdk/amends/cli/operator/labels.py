@@ -2,12 +2,13 @@
 
 import json
 import re
+import time
 from contextlib import suppress
 
 from amends._client.polls import is_poll
 from amends._protocol.long_steps import STOPPED
 from amends._protocol.saga_functions import FUNCTION_SILENT, LAUNCH_STEP, REPLY_INFIX, is_queued_step, signal_of
-from amends._text.formats import duration, enum_word
+from amends._text.formats import duration, enum_word, instant
 from amends._warnings.repair import LOCK_CHAIN_LIMIT, cause_name, resolution_advice
 from amends.cli.operator.diagnosis import attempt_text
 from amends.v1.saga_pb2 import (
@@ -221,6 +222,13 @@ def rerun_label(saga: Saga) -> str:
         return ""
     state = enum_word(Saga.State.DESCRIPTOR, saga.rerun_state).lower().replace("_", " ")
     return f"rerun: {state}" if saga.rerun_saga_id else f"rerun of its parent: {state}"
+
+
+def stop_label(saga: Saga) -> str:
+    """Say what will become of a stopped saga. Only one that was restored from a backup outlasts its deadline."""
+    if saga.deadline_time.ToNanoseconds() < time.time_ns():
+        return "is overdue, and waits for a retry or an abort"
+    return f"rolls back at {instant(saga.deadline_time)} unless it is retried"
 
 
 def awaits_locks(saga: Saga) -> bool:

@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any as Json
+from typing import NamedTuple
 
 from google.protobuf import json_format
 from google.protobuf.any_pb2 import Any
@@ -49,6 +50,11 @@ _MEMBER_NAME = re.compile(rb'"[^"]*+":')
 
 Texts = dict[str, dict[str, str]]
 """The texts of payloads, by `row_id` and then by a name such as "request". The saga's own have the id ""."""
+
+
+class RewoundCall(NamedTuple):
+    intent: Intent
+    texts: dict[str, str]
 
 
 def step_definitions(saga: Saga) -> dict[str, tuple[str, str]]:
@@ -221,6 +227,13 @@ class SagaEncoder:
             texts[row_id(row)] = found
         return texts
 
+    async def rewound_calls(self, saga: Saga, limit: int, max_bytes: int = sys.maxsize) -> list[RewoundCall]:
+        """Return the latest calls that retries have replaced, oldest first, with the texts of their payloads."""
+        return [
+            RewoundCall(call, _payload_texts(call, await self._pool(*_definition_of(saga, call)), (), max_bytes))
+            for call in saga.rewound_intents[-limit:]
+        ]
+
     async def details(self, saga: Saga) -> Details:
         """Read a saga's signals, and its audit entries if they can matter and the caller may list them."""
         audit = await self._audit_entries(saga.saga_id) if saga.function or saga.point_of_no_return_passed else ()
@@ -266,13 +279,16 @@ class SagaEncoder:
             _pop_payloads(intent, ("request", "response"), step_pools.get(intent.step, pool), pools)
             for intent in bare.intents
         ]
+        for call in bare.rewound_intents:  # A step may have had other types before its retry.
+            call_pool = await self._pool(*_definition_of(saga, call))
+            row_payloads.append(_pop_payloads(call, ("request", "response"), call_pool, pools))
         row_payloads += (
             _pop_payloads(letter, ("compensation_request",), step_pools.get(letter.step, pool), pools)
             for letter in bare.dead_letters
         )
 
         result = json_format.MessageToDict(bare) | saga_payloads
-        rows = (*result.get("intents", []), *result.get("deadLetters", []))
+        rows = (*result.get("intents", []), *result.get("rewoundIntents", []), *result.get("deadLetters", []))
         for row, payloads in zip(rows, row_payloads, strict=True):
             row.update(payloads)
         # A protobuf map has no stable order.

@@ -136,6 +136,10 @@ def _findings(checked: Checked) -> Iterator[Text]:
 def _steps(explanation: Explanation) -> Iterator[Text]:
     takes = f"takes {explanation.input_type}; must end in {explanation.timeout}"
     yield Text(f"  {takes}, else rolls back or, past its point of no return, calls an operator", QUIET)
+    if explanation.repair_timeout:
+        final = f"; {cut(', '.join(explanation.final_reasons))} rolls back at once" if explanation.final_reasons else ""
+        stop = f"a failed step or the timeout waits {explanation.repair_timeout} for `amends saga retry`"
+        yield Text(f"  before it rolls back, {stop}{final}", QUIET)
     if explanation.built_by:
         yield Text(f"  {explanation.built_by} builds an input or signal that is sent as JSON", QUIET)
     if explanation.locks:

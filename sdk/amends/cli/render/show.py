@@ -46,11 +46,12 @@ from amends.cli.operator.labels import (
     run_error,
     state_note,
     step_label,
+    stop_label,
     unheld_label,
     waiters_label,
     work_label,
 )
-from amends.cli.operator.payloads import Texts, row_id
+from amends.cli.operator.payloads import RewoundCall, Texts, row_id
 from amends.cli.operator.python_text import one_line
 from amends.cli.operator.summary import Fold, Loop, Summary, summarize
 from amends.cli.operator.timeline import split_attempts
@@ -90,6 +91,7 @@ def saga_tree(
     trace_url: str = "",
     texts: Texts | None = None,
     audit: Sequence[AuditEntry] = (),
+    rewound: Sequence[RewoundCall] = (),
 ) -> Tree:
     """Render a saga with the rows of its summary. `trace_url` has the placeholder {trace_id}."""
     tree = Tree(_headline(saga), guide_style=QUIET)
@@ -114,6 +116,8 @@ def saga_tree(
         tree.add(Text(f"failed best-effort steps: {escape(some_of(saga.failed_steps, 5))}", BACKWARD))
 
     _add_rows(tree, saga, summary, texts)
+    if rewound:
+        tree.children.append(_rewound_tree(saga, rewound))
     for letter in summary.letters:
         tree.add(_dead_letter_line(saga, letter))
     for (is_open, cause), count in summary.other_letters.items():
@@ -144,6 +148,20 @@ def _add_rows(tree: Tree, saga: Saga, summary: Summary, texts: Texts) -> None:
                 longest = LONGEST_ERROR if row.step in summary.expanded else LONGEST_TEXT
                 for name, text in texts.get(row_id(row), {}).items():
                     branch.add(Text(f"{name}: {cut(one_line(text), longest)}"))
+
+
+def _rewound_tree(saga: Saga, calls: Sequence[RewoundCall]) -> Tree:
+    total = len(saga.rewound_intents) + saga.omitted_rewound_intent_count
+    excerpt = f": the last {len(calls)} of {total:,}, and --all shows more" if len(calls) < total else ""
+    tree = Tree(Text(f"calls that a retry has replaced{excerpt}", BACKWARD))
+    for call, texts in calls:
+        line = Text.assemble((_row_name(call), "bold"), f"  {role_of(call)}  ", state_text(intent_state(call)))
+        branch = tree.add(line.append(f"  {cut(call.idempotency_key, 256)}", QUIET))
+        for detail in _intent_lines(saga, call, expanded=False):
+            branch.add(detail)
+        for name, text in texts.items():
+            branch.add(Text(f"{name}: {cut(one_line(text), LONGEST_ERROR)}"))
+    return tree
 
 
 def milestone_line(text: str) -> Text:
@@ -213,11 +231,19 @@ def _assumption_notes(saga: Saga) -> Iterator[Text]:
         yield Text(escape(f"checked by {check.actor}{claim} at {instant(check.create_time)}: {check.reason}"))
 
 
+def _repair_notes(saga: Saga) -> Iterator[Text]:
+    if saga.rewinding_steps:
+        yield Text(f"retrying: undoes and then repeats {escape(some_of(saga.rewinding_steps))}", BACKWARD)
+    elif saga.stopped:
+        yield Text(f"stopped: {stop_label(saga)}", BAD)
+
+
 def _notes(saga: Saga) -> Iterator[Text]:
     if saga.HasField("pause_time"):
         yield Text(f"on hold (everything): restored, with its timers stopped at {instant(saga.pause_time)}", BACKWARD)
     if saga.HasField("failure"):
         yield _failure_line(saga.failure)
+    yield from _repair_notes(saga)
     if saga.attention_required:
         open_count = sum(not letter.HasField("close_time") for letter in saga.dead_letters)
         noun = "dead letter" if open_count == 1 else "dead letters"

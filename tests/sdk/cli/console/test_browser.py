@@ -96,7 +96,7 @@ async def test_one_retry_now_ends_an_outage_and_a_viewer_cannot_send_it(page, si
             text = (await viewer.get(path)).text
             assert "failing" in text.lower()
             assert ">Retry now<" not in text
-        for path in ("/sagas/p0/run-now", "/retries/new?definition=paying"):
+        for path in ("/sagas/p0/retry-saga", "/retries/new?definition=paying"):
             assert (await submit(viewer, path, reason="x", rate=1)).status_code == 403
 
     site.vault.is_down = False

@@ -157,7 +157,7 @@ async def test_forms_of_a_committed_saga_offer_no_command(page, site):
     for form, text in (
         ("signal?step=approval", "has committed, and takes no more signals"),
         ("mark-checked", "needs no check"),
-        ("run-now", "nothing to retry"),
+        ("retry-saga", "nothing to retry"),
         ("abort", "has committed, and cannot be aborted"),
     ):
         await page.goto(f"/sagas/done/{form}")

@@ -5,12 +5,10 @@ each page at a phone's and at a desk's width.
 """
 
 import asyncio
-import os
 import re
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -25,13 +23,11 @@ from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_service_pb2 import CommitSagaRequest, OpenSagaRequest
 from amends_coordinator.engine.cluster.clock import LedgerClock
-from tests.sdk.cli.console.browsing import confirm, follow
+from tests.sdk.cli.console.browsing import CUT_OFF, DESK, PHONE, confirm, fits, follow
 from tests.support.scenarios.coordinator import in_process_coordinator
 
 pytestmark = [pytest.mark.console, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
-PHONE = {"width": 390, "height": 664}
-DESK = {"width": 1200, "height": 664}
 AGE_US = 3 * 86_400 * 10**6
 LONG_ID = "order-" + "7" * 60
 LETTER = f"letter={LONG_ID}/reserve/compensation/1"
@@ -58,7 +54,7 @@ FORMS = {
     "/sagas/{id}/retry": f"/sagas/{LONG_ID}/retry?{LETTER}",
     "/sagas/{id}/resolve": f"/sagas/{LONG_ID}/resolve?{LETTER}",
     "/sagas/{id}/rerun": "/sagas/declined/rerun",
-    "/sagas/{id}/run-now": "/sagas/busy/run-now",
+    "/sagas/{id}/retry-saga": "/sagas/busy/retry-saga",
     "/retries/new": "/retries/new?definition=order",
     "/aborts/new": "/aborts/new?definition=order",
     "/reruns/new": "/reruns/new?state=compensated&definition=order",
@@ -79,12 +75,6 @@ BULK_RUN_ROUTES = {"/jobs/{id}", "/jobs/{id}/stop"}
 """These need a run, so the test of a bulk run visits them."""
 
 CONTENT_TOP = "document.querySelector('main :is(tbody tr, .attention, dl)').getBoundingClientRect().top"
-CUT_OFF = """() => [...document.querySelectorAll("body *")]
-    .filter((element) => element.checkVisibility() && !element.closest("svg *, summary *"))
-    .filter((element) => element.getBoundingClientRect().right > innerWidth
-        || element.matches(".card, .notice, nav, td, pre") && element.scrollWidth > element.clientWidth + 1)
-    .map((element) => element.outerHTML.slice(0, 120))"""
-"""Lists what is beyond the right edge, or scrolls sideways. A summary ends in an ellipsis, and opens to its text."""
 
 
 @dataclass
@@ -193,15 +183,6 @@ async def site(tmp_path_factory, ledger_databases):
 async def phone(page):
     await page.set_viewport_size(PHONE)
     return page
-
-
-async def fits(page, name):
-    assert await page.evaluate(CUT_OFF) == [], name
-    if folder := os.environ.get("AMENDS_TEST_SCREENSHOTS"):
-        for size in (DESK, PHONE):
-            await page.set_viewport_size(size)
-            file_name = re.sub(r"\W+", "-", f"{size['width']} {name}").rstrip("-")
-            await page.screenshot(path=Path(folder, f"{file_name}.png"), full_page=True)
 
 
 async def send_without_a_reason(page):

@@ -49,4 +49,4 @@ async def test_backlog_says_what_it_waits_for(tmp_path):
         assert SLOT in await cli("list", "--limit", "3")
         assert SLOT.removeprefix("w") in await page("/sagas")
         assert "mail-" not in await cli("list", "--stalled-for", "1ms")
-        assert RATE in await cli("run-now", HEAD)
+        assert RATE in await cli("retry", HEAD)

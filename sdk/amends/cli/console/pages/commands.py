@@ -114,6 +114,8 @@ async def signal(visit: Visit) -> Response:
 
 async def retry(visit: Visit) -> Response:
     letter = await _open_letter(visit)
+    if letter.reason == DeadLetter.REASON_FAILED and not visit.submitted:
+        return visit.redirect(f"/sagas/{letter.saga_id}/retry-saga")
 
     async def apply(reason: str) -> None:
         request = retry_request(visit, reason, letter.dead_letter_id)

@@ -186,6 +186,7 @@ async def saga_detail(visit: Visit) -> Response:
             signal_of(wait.step) or wait.step for wait in saga.intents if wait.state == Intent.STATE_WAITING
         },
         summary=summary,
+        rewound=await encoder.rewound_calls(saga, CALLS_PER_PAGE),
         calls=calls,
         trace_id=trace_id_of(saga),
         revealed=revealed,

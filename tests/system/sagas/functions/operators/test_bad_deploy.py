@@ -103,7 +103,7 @@ async def test_a_failing_function_is_shown_until_it_works(node, operator, cli, b
             for text in shown:
                 assert cause in text
                 assert not re.search("All clear|got no answer", text)
-            await cli("saga run-now s")
+            await cli("saga retry s")
 
         letter = await operator.open_letter("amends_run")
         await gauge_is(3, "history_mismatch")
@@ -116,7 +116,7 @@ async def test_a_failing_function_is_shown_until_it_works(node, operator, cli, b
         await gauge_is(1, "function_raised")
         world.is_broken = False
         await operator.retry(letter)
-        await cli("saga run-now unparked")
+        await cli("saga retry unparked")
         for saga_id, reason in (("s", "history_mismatch"), ("unparked", "function_raised")):
             assert not (await operator.wait_for_state("COMMITTED", saga_id)).function_error
             await gauge_is(0, reason)

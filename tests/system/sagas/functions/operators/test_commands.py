@@ -30,7 +30,7 @@ async def test_a_function_is_started_signalled_and_shown(node, operator, cli, br
     await operator.once(awaits_card)
     await cli("""saga signal s coupon --payload '{"number": "1"}'""")
     assert "Its signals: card_updated, coupon." in await cli("saga signal s card_updated-1 --payload {}", 1)
-    assert "no retries are scheduled" in await cli("saga run-now s")
+    assert "no retries are scheduled" in await cli("saga retry s")
 
     shown = await cli("saga get s")
     assert f"input: card='expired', customer={MARKUP!r}" in shown

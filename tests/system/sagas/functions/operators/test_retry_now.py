@@ -1,4 +1,4 @@
-"""`amends saga run-now` with filters, and the console's pages, during an outage and after it."""
+"""`amends saga retry` with filters, and the console's pages, during an outage and after it."""
 
 import asyncio
 import re
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 HOUR = timedelta(hours=1)
 TWO_ATTEMPTS = Retry(initial_delay=HOUR, maximum_delay=HOUR, total_timeout=9 * HOUR, maximum_attempts=2)
-RETRY_CHARGES = "saga run-now --failing-method cloud.Cloud/Charge --rate 1000"
+RETRY_CHARGES = "saga retry --failing-method cloud.Cloud/Charge --rate 1000"
 
 cloud = Service("cloud.Cloud", barrier=False)
 decision = Signal("decision")
@@ -159,13 +159,13 @@ async def test_a_function_has_not_recovered_until_it_gets_further(node, cli, ope
     with monkeypatch.context() as impatient:
         impatient.setattr(retries, "OUTCOME_WAIT_S", 0.3)
         try:
-            assert "0 recovered" in await cli("saga run-now --definition buggy", exit_code=1)
+            assert "0 recovered" in await cli("saga retry --definition buggy", exit_code=1)
         finally:
             vendor.may_replay.set()
     await operator.once(lambda saga: any(map(awaits_retry, saga.intents)))
 
     vendor.is_up = True
-    assert "1 recovered" in await cli("saga run-now --definition buggy")
+    assert "1 recovered" in await cli("saga retry --definition buggy")
 
 
 async def test_a_poll_a_sleep_and_a_wait_keep_their_time(node, cli, operator):
@@ -177,12 +177,12 @@ async def test_a_poll_a_sleep_and_a_wait_keep_their_time(node, cli, operator):
     before = due_times(await handle.get())
     vendor.is_up = True
 
-    assert "1 recovered" in await cli("saga run-now --definition patient")
+    assert "1 recovered" in await cli("saga retry --definition patient")
 
     del before["charge"]
     assert before.keys() == {"poll", "nap", "approval"}
     assert due_times(await handle.get()) == before
-    assert "0 recovered, 1 skipped" in await cli("saga run-now --definition patient")
+    assert "0 recovered, 1 skipped" in await cli("saga retry --definition patient")
 
 
 async def test_a_hold_keeps_back_an_early_retry(node, cli, browser):
@@ -190,15 +190,15 @@ async def test_a_hold_keeps_back_an_early_retry(node, cli, browser):
     await cli("hold place participant cloud --reason maintenance")
     vendor.is_up = True
 
-    output = await cli("saga run-now --definition purchase", exit_code=1)
+    output = await cli("saga retry --definition purchase", exit_code=1)
 
     assert "hold" in output
     assert vendor.calls == {"s": 1}
     assert "Retry now" not in await text_of(browser, "/sagas/s")
 
 
-async def test_run_now_needs_an_id_or_filters(cli):
-    assert "either a saga's id or filters" in await cli("saga run-now", exit_code=2)
+async def test_retry_needs_an_id_or_filters(cli):
+    assert "either a saga's id or filters" in await cli("saga retry", exit_code=2)
 
 
 async def test_a_stuck_saga_has_one_warning_and_retry_now_as_its_main_button(node, browser):

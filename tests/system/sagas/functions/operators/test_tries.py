@@ -270,7 +270,7 @@ async def test_a_function_that_waits_for_a_compensation_is_not_sleeping(node, op
     assert "the compensation of deposit" in await cli("saga get s")
 
     errors.clear()
-    await cli("saga run-now s")
+    await cli("saga retry s")
     await operator.once(lambda saga: saga.HasField("sleep_end_time"))
 
 
