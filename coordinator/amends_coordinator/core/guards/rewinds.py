@@ -1,4 +1,4 @@
-"""The guards of a stopped saga and of a rewind (S17). See `core.repairs` and `core.operations.rewinds`."""
+"""The guards of a stopped saga and of a rewind (S18). See `core.repairs` and `core.operations.rewinds`."""
 
 from collections.abc import Iterator
 
@@ -81,6 +81,14 @@ def needs_new_key(step: StepPlan, action: Intent) -> bool:
 def keeps_point_of_no_return(step: StepPlan, action: Intent) -> bool:
     """Whether a step that a rewind leaves in place keeps its saga past the point of no return (S6)."""
     return step.kind in _IRREVERSIBLE and action.state not in (IntentState.QUEUED, IntentState.REJECTED)
+
+
+def was_done_by_hand(saga: Saga, action: Intent) -> bool:
+    """Whether a step's work was done outside its participant, which knows it only as refused (S4).
+
+    A barrier would answer its compensation with OK, and undo nothing.
+    """
+    return saga.repair is not None and action.state is IntentState.RESOLVED and action.step in saga.repair.done_by_hand
 
 
 def steps_to_undo(view: SagaRows) -> Iterator[StepName]:

@@ -22,7 +22,7 @@ from amends_coordinator.core.model.states import (
 from amends_coordinator.core.model.step_sets import below, contains, descending, only, without
 from amends_coordinator.core.operations import reruns
 from amends_coordinator.core.retries.call_status import is_retried
-from amends_coordinator.core.settle import FOREIGN_WORK, action_of, schedule_lookup
+from amends_coordinator.core.settle import action_of, risk_of_undo, schedule_lookup
 from amends_coordinator.core.transitions import IntentMove
 
 
@@ -48,8 +48,8 @@ def retry_compensation(draft: Draft, step: StepPlan, parked: Intent, *, forced: 
         )
     if needs_force(draft, step, parked) and not forced:
         raise _needs_force_error(step, parked)
-    if parked.attempt == 0 and not forced and guards.may_undo_foreign_work(step, action_of(draft, step)):
-        raise CommandRefusedError(Refusal.KEY_EXPIRED, FOREIGN_WORK)
+    if parked.attempt == 0 and not forced and (risk := risk_of_undo(draft, step)):
+        raise CommandRefusedError(Refusal.KEY_EXPIRED, risk)
     call_again(draft, step, parked)
 
 

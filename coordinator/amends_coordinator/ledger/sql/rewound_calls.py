@@ -16,7 +16,8 @@ from amends_coordinator.core.model.ids import SagaId, StepName
 from amends_coordinator.core.model.saga import RewoundCall, Saga
 from amends_coordinator.core.model.states import IntentState
 from amends_coordinator.ledger.sql import decode, encode, schema
-from amends_coordinator.ledger.sql.encryption import Keyring, keyring_of
+from amends_coordinator.ledger.sql.dialect import SqlDialect
+from amends_coordinator.ledger.sql.encryption import keyring_of
 from amends_coordinator.ledger.sql.read.payloads import ChildRows, outline_columns
 from amends_coordinator.ports.ledger import UnreadableSagaError
 from amends_coordinator.sizes import SMALL_SAGA_BYTES
@@ -32,13 +33,15 @@ class _Origin(msgspec.Struct):
     template_version: str
 
 
-def set_aside(connection: Connection, keyring: Keyring, saga: Saga, calls: Sequence[RewoundCall]) -> None:
+def set_aside(connection: Connection, dialect: SqlDialect, saga: Saga, calls: Sequence[RewoundCall]) -> None:
     """Store a rewind's calls, and delete the saga's intents and added steps. The caller writes those that remain."""
     for table in (schema.intent, schema.saga_step):
         connection.execute(delete(table).where(table.c.saga_id == saga.id, table.c.position >= 0))
     if calls:
-        rows = [keyring.encrypt_row(schema.intent, _row(saga, call)) for call in calls]
-        connection.execute(insert(schema.intent), rows)
+        rows = [dialect.keyring.encrypt_row(schema.intent, _row(saga, call)) for call in calls]
+        statement = insert(schema.intent)
+        # With RETURNING, SQLAlchemy sends many rows per statement. See `postgresql.pipeline`.
+        connection.execute(statement.returning(_CALL.saga_id) if dialect.shared else statement, rows)
 
 
 def _row(saga: Saga, call: RewoundCall) -> dict[str, object]:

@@ -1,0 +1,1 @@
+"""Sagas that stop at a failure, and their retries."""
