@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from amends_coordinator.core.model.saga import IndexedIntents
-from amends_coordinator.core.model.states import IntentState, SagaState
+from amends_coordinator.core.model.saga import IndexedIntents, Repair
+from amends_coordinator.core.model.states import DeadLetterReason, IntentState, SagaState
 from amends_coordinator.ports.ledger import Ledger
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.queues import QueueStates
@@ -167,3 +167,11 @@ async def test_calls_that_are_retried_are_counted_unless_a_queue_has_them(ledger
         ("mail", "m.Mail/Send"): (3, after(0), "INTERNAL"),
         ("", "m.Mail/Send"): (1, after(1), ""),
     }
+
+
+async def test_a_stopped_saga_counts_once_whatever_its_failures(ledger: Ledger) -> None:
+    failed = [letter("order-1", number, reason=DeadLetterReason.FAILED) for number in (1, 2)]
+    await put(ledger, replace(parked("order-1", *failed), repair=Repair(failures=(cause(), cause()))))
+    await put(ledger, parked("order-2"))
+
+    assert (await ledger.measure(after(10))).stopped_count == 1

@@ -113,7 +113,7 @@ async def test_a_rollback_asks_an_operator_to_undo_a_step_that_was_done_by_hand(
 
     await rehearsal.resolve(letter.dead_letter_id, RESOLUTION_HAPPENED)
 
-    (parked,) = await open_letters(rehearsal)
+    _, parked = (await rehearsal.settled("o")).dead_letters
     assert parked.dead_letter_id.startswith("o/car/compensation/")
     assert "Undo it by hand" in await refusal(rehearsal.retry(parked.dead_letter_id))
 

@@ -1,12 +1,14 @@
-"""A retry beside other work: parallel tasks, children, locks, queued calls and a cached run."""
+"""A retry beside other work: parallel tasks, children, locks, queued calls, a schedule and a cached run."""
 
 import asyncio
-from datetime import timedelta
+from datetime import date, timedelta
 
 import pytest
 
-from amends import Compensated, Rejected, Retry, RunningSaga, Saga, Service, StepGivenUp, StepRejected
+from amends import Compensated, Rejected, Retry, RunningSaga, Saga, Schedule, Service, StepGivenUp, StepRejected
+from amends.testing import Rehearsal
 from amends.v1 import saga_pb2
+from tests.support.virtual_time import on_virtual_time
 from tests.system.sagas.repairs.trips import (
     HOUR,
     REPAIR,
@@ -20,6 +22,8 @@ from tests.system.sagas.repairs.trips import (
     refusal,
     rehearsed,
     retry,
+    ship,
+    shop,
     start_and_stop,
     trouble,
 )
@@ -107,6 +111,14 @@ async def holiday(saga: RunningSaga) -> None:
 @agency.saga(timeout=HOUR)
 async def family(saga: RunningSaga) -> None:
     await saga.pivot("trip", declared_trip(Trip()))
+
+
+reports = Service("repair.Reports", barrier=False)
+
+
+@reports.saga(schedule=Schedule("0 2 * * *", zone="UTC", overlap=False), timeout=HOUR, repair_timeout=48 * HOUR)
+async def nightly(saga: RunningSaga, day: date) -> None:
+    await saga.call(book(f"day {day.day}"))
 
 
 locked_trip = Saga("locked_trip", input=Trip, lock_timeout=5 * HOUR, **REPAIR)
@@ -198,3 +210,17 @@ async def test_a_stopped_saga_keeps_its_lock(rehearsal):
 
     await assert_clean_commit(waiter)
     assert effects() == ["book car", "book van"]
+
+
+@on_virtual_time
+async def test_the_next_period_of_a_schedule_waits_for_a_stopped_one():
+    trouble.add("refuse book day 1")
+    async with Rehearsal({"shop": [shop, reports]}, schedules=True) as rehearsal:
+        await asyncio.sleep(27 * 3_600)
+        trouble.clear()
+        assert effects() == []
+
+        await retry(rehearsal, saga_id="nightly-2100-01-01")
+        await asyncio.sleep(3_600)
+
+    assert effects() == ["book day 1", "book day 2"]
