@@ -1,6 +1,7 @@
 """A retry beside other work: parallel tasks, children, locks, queued calls, a schedule and a cached run."""
 
 import asyncio
+from dataclasses import dataclass
 from datetime import date, timedelta
 
 import pytest
@@ -32,7 +33,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 agency = Service("repair.Agency", barrier=False)
 SEAT_COUNT = 140  # more than the calls that a run sends at once
-mails = []
+done = []
 
 
 @agency.step(concurrency=2)
@@ -40,7 +41,7 @@ async def mail(number: int) -> None:
     await asyncio.sleep(number and 1)
     if f"refuse mail {number}" in trouble:
         raise Rejected("the mailbox is full")
-    mails.append(number)
+    done.append(number)
 
 
 @agency.step
@@ -48,7 +49,7 @@ async def hold(number: int) -> None:
     if f"refuse hold {number}" in trouble:
         raise Rejected("the seat is taken")
     await asyncio.sleep(1)
-    mails.append(number)
+    done.append(number)
 
 
 @agency.step(read_only=True)
@@ -92,6 +93,25 @@ async def long_tour(saga: RunningSaga) -> None:
     await saga.sleep("pause", timedelta(minutes=10))
 
 
+@agency.step
+async def drive(length_s: int) -> None:
+    await asyncio.sleep(length_s)
+    done.append(length_s)
+
+
+@drive.compensate
+async def drive_back(length_s: int) -> None:
+    done.append(-length_s)
+
+
+@dataclass
+class Route:
+    legs: list[int]
+
+
+transfers = Saga("transfers", input=Route, timeout=HOUR)
+transfers.for_each("legs", transfers.input.legs, drive, concurrency=1, timeout=timedelta(minutes=2))
+
 car_rental = Saga("car_rental", input=Trip, timeout=HOUR)
 car_rental.step("car", book(car_rental.input.car))
 
@@ -132,7 +152,7 @@ locked_trip.step("car", book(locked_trip.input.car))
 @rehearsed(agency)
 async def test_a_retry_repeats_no_sibling_of_the_failed_step(rehearsal, saga, cause, count):
     """Some siblings reach the coordinator after the rejection, or wait for a slot when the saga stops."""
-    mails.clear()
+    done.clear()
     handle, letter = await start_and_stop(rehearsal, saga(), cause)
     await asyncio.sleep(600)
 
@@ -140,7 +160,7 @@ async def test_a_retry_repeats_no_sibling_of_the_failed_step(rehearsal, saga, ca
 
     assert response.repeated_steps == [letter.step]
     await assert_clean_commit(handle)
-    assert sorted(mails) == list(range(count))
+    assert sorted(done) == list(range(count))
 
 
 @rehearsed(agency)
@@ -224,3 +244,15 @@ async def test_the_next_period_of_a_schedule_waits_for_a_stopped_one():
         await asyncio.sleep(3_600)
 
     assert effects() == ["book day 1", "book day 2"]
+
+
+@rehearsed(agency)
+async def test_the_undo_of_an_item_waits_for_a_slot_of_its_fan_out(rehearsal):
+    done.clear()
+    handle = await rehearsal.client.start(transfers(Route([1, 60])), saga_id="o")
+    await asyncio.sleep(5)
+
+    await retry(rehearsal, from_steps=["legs.0"])
+
+    await assert_clean_commit(handle)
+    assert done == [1, 60, -1, 1]
