@@ -77,5 +77,5 @@ def test_handler_is_called_for_a_stopped_saga_and_for_its_refused_refund(termina
 
     pages = re.findall(r"page: (.*)", terminal.run("python pager.py"))
 
-    assert pages == ["order-1/ship/action/1 ADDRESS", "order-1/charge/compensation/1 LOCKED"]
+    assert pages == ["order-1/ship/action/1 ADDRESS", "order-1/charge/compensation/2 LOCKED"]
     assert "shop.Orders/Page" in terminal.run("amends check pager.py")
