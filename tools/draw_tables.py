@@ -207,6 +207,7 @@ METRIC_LABELS: dict[str, tuple[str, ...]] = {
     names.METRIC_SIGNAL_UNTAKEN: (names.LABEL_DEFINITION,),
     names.METRIC_SIGNAL_LOST: (names.LABEL_DEFINITION,),
     names.METRIC_HOLD_OLDEST_AGE: (names.LABEL_SCOPE,),
+    names.METRIC_SCHEDULE_KEY_MISSED: (names.LABEL_SCHEDULE,),
     names.METRIC_SCHEDULE_MISSED: (names.LABEL_SCHEDULE,),
     names.METRIC_LOCK_WAIT_OLDEST_AGE: (names.LABEL_LOCK,),
     names.METRIC_RUNNING: (names.LABEL_STATE,),

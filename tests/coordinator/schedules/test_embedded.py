@@ -1,35 +1,144 @@
-"""Two versions of an embedded application share a PostgreSQL ledger, and only the newer one has the schedule."""
+"""Schedules in an embedded application, whose processes run in turn on SQLite, or side by side on PostgreSQL."""
 
-from contextlib import AsyncExitStack
+import sqlite3
+import time
+from contextlib import asynccontextmanager, closing
+from datetime import date, datetime, timedelta
 
+import grpc
 import pytest
-from sqlalchemy import create_engine, text
-from sqlalchemy.pool import NullPool
 
 import amends
-from amends_coordinator.ledger.sql import urls
-from tests.support.scenarios.schedules import release
+from amends import RunningSaga, Schedule, Service
+from amends.v1 import operator_service_pb2 as pb
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
+HOUR = timedelta(hours=1)
 
-async def test_old_node_counts_as_a_revert_only_after_the_newer_one_has_stopped(postgres_database):
-    engine = create_engine(urls.parse(postgres_database), poolclass=NullPool)
 
-    def node(cron):
-        settings = {"sweep_interval_s": 0.1}
-        return amends.embedded(postgres_database, services=[release(cron)], name="books", settings=settings)
+def reports(*, takes_day=False, timeout=HOUR, cron="0 2 * * *"):
+    service = Service("embedded.Reports", barrier=False)
+    declare = service.saga(timeout=timeout, schedule=Schedule(cron, "UTC", catch_up=timedelta(days=7)))
+    if takes_day:
 
-    def deployed():
-        with engine.connect() as connection:
-            query = text("SELECT code_version FROM amends_ledger.amends_deployment ORDER BY created_time")
-            return connection.scalars(query).all()
+        @declare
+        async def report(saga: RunningSaga, day: date) -> None: ...
+    else:
 
-    async with node(None), AsyncExitStack() as newer:
-        await newer.enter_async_context(node("0 2 * * *"))
-        async with node(None):
-            old, new = deployed()
+        @declare
+        async def report(saga: RunningSaga) -> None: ...
 
-            await newer.aclose()
-            await eventually(lambda: deployed() == [old, new, old], what="the old code has taken over")
+    return service
+
+
+class Process:
+    def __init__(self, client, channel):
+        self.client = client
+        self.operator = OperatorServiceStub(channel)
+
+    async def status(self):
+        return (await self.operator.ListSchedules(pb.ListSchedulesRequest())).schedules[0]
+
+    async def has_committed(self, *days):
+        async def is_done():
+            ids = [saga.saga_id async for saga in self.client.list(states=["committed"])]
+            return sorted(ids) == [f"report-2031-03-0{day}" for day in days]
+
+        await eventually(is_done, what=f"the reports of {days} have committed")
+
+
+@pytest.fixture
+def serve(tmp_path, monkeypatch):
+    """Return a context manager that runs a process at a time in March 2031, such as "01T12"."""
+    real_ns = time.time_ns
+
+    @asynccontextmanager
+    async def serve(service, at, *, file="sagas.db", **settings):
+        shift_ns = int(datetime.fromisoformat(f"2031-03-{at}Z").timestamp() * 1e9) - real_ns()
+        monkeypatch.setattr(time, "time_ns", lambda: real_ns() + shift_ns)
+        monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+        url = f"sqlite:///{tmp_path}/{file}"
+        async with (
+            amends.embedded(url, services=[service], name="office", settings=settings) as client,
+            grpc.aio.insecure_channel(client.target) as channel,
+        ):
+            yield Process(client, channel)
+
+    return serve
+
+
+async def test_tick_during_a_deployment_and_after_a_revert_runs_the_live_code(serve):
+    async with serve(reports(), "01T12"):
+        pass
+    async with serve(reports(takes_day=True), "02T03") as process:
+        await process.has_committed(2)
+    async with serve(reports(), "03T03") as process:
+        await process.has_committed(2, 3)
+
+
+async def test_process_with_fewer_services_keeps_the_schedule(serve):
+    shop = Service("embedded.Shop", barrier=False)
+
+    @shop.step
+    async def sell() -> None: ...
+
+    async with serve(reports(), "01T12") as process:
+        await process.operator.RunSchedule(pb.RunScheduleRequest(name="report", reason="test"))
+        await process.has_committed(1)
+    async with serve(shop, "03T11") as process:
+        assert not (await process.status()).has_live_worker
+    async with serve(reports(), "03T12") as process:
+        await process.has_committed(1, 2, 3)
+
+
+@pytest.mark.invariant("S9")
+@pytest.mark.parametrize("later_cron", ["0 14 * * *", "0 2 * * *"])
+async def test_restore_leaves_earlier_periods_to_the_operator(serve, tmp_path, later_cron):
+    async with serve(reports(cron="0 14 * * *"), "01T15") as process:
+        await process.operator.RunSchedule(pb.RunScheduleRequest(name="report", reason="test"))
+        await process.has_committed(1)
+    with closing(sqlite3.connect(tmp_path / "sagas.db")) as ledger:
+        ledger.execute("VACUUM INTO ?", [str(tmp_path / "restored.db")])
+
+    async with serve(reports(cron=later_cron), "03T09", file="restored.db", start_held=True) as process:
+        await process.operator.ReleaseHold(pb.ReleaseHoldRequest(scope="SCOPE_EVERYTHING"))
+
+        async def is_given_up():
+            periods = (await process.status()).recent_periods
+            return periods[0].missed and not any(period.queued for period in periods)
+
+        await eventually(is_given_up, what="the periods since the backup are missed")
+        assert len([saga async for saga in process.client.list()]) == 1
+
+        backfill = pb.RunScheduleRequest(name="report", first="2031-03-02", last="2031-03-02", reason="it has not run")
+        await process.operator.RunSchedule(backfill)
+        await process.has_committed(1, 2)
+
+
+@pytest.mark.parametrize("damage", ["content = x'00'", "content = 'text'", "due_time = 'never', content = x'00'"])
+async def test_declared_row_that_is_corrupt_is_written_again(serve, tmp_path, damage):
+    async with serve(reports(), "01T12") as process:
+        await process.operator.RunSchedule(pb.RunScheduleRequest(name="report", reason="test"))
+        await process.has_committed(1)
+    with closing(sqlite3.connect(tmp_path / "sagas.db")) as ledger, ledger:
+        ledger.execute(f"UPDATE amends_schedule SET {damage}")
+
+    async with serve(reports(), "02T12") as process:
+        await process.has_committed(1, 2)
+
+
+async def test_withdrawn_canary_leaves_no_version_behind(postgres_database):
+    def node(service):
+        return amends.embedded(postgres_database, services=[service], name="office")
+
+    stable = reports()
+    async with node(stable) as client, grpc.aio.insecure_channel(client.target) as channel:
+        async with node(reports(timeout=2 * HOUR)):
+            pass
+        response = await OperatorServiceStub(channel).RunSchedule(pb.RunScheduleRequest(name="report", reason="test"))
+
+        handle = client.handle(stable.saga_functions[0], response.started_saga_ids[0])
+        assert (await handle.get()).definition_version == await client._register(stable.saga_functions[0], 1e18)

@@ -31,11 +31,11 @@ def books_worker(address, **options):
     return server
 
 
-def release(cron, **options):
+def release(cron, *, service="deployed.Books", timeout=timedelta(hours=1), **options):
     """Return one version of another service. Its saga has this schedule, or none."""
-    books = Service("deployed.Books", barrier=False)
+    books = Service(service, barrier=False)
 
-    @books.saga(timeout=timedelta(hours=1), schedule=cron and Schedule(cron, "UTC", **options))
+    @books.saga(timeout=timeout, schedule=cron and Schedule(cron, "UTC", **options))
     async def nightly(saga: RunningSaga) -> None: ...
 
     return books

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 import pytest
 
 from amends_coordinator.core.model.states import DeadLetterReason
+from amends_coordinator.engine.schedules.rules import new_row
 from amends_coordinator.ledger.factory import dialect_of, upgrade
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import Ledger, LedgerUnavailableError, LetterFilter, ParticipantRow
@@ -233,6 +234,17 @@ CALLS = {
     "keep_signal": lambda ledger: ledger.keep_signal(KEPT),
     "list_kept_signals": lambda ledger: ledger.list_kept_signals(limit=9),
     "replace_kept_signal": lambda ledger: ledger.replace_kept_signal(KEPT, None),
+    "put_schedules": lambda ledger: ledger.put_schedules([replace(new_row("digest", "acme"), due_time=after(1))]),
+    "get_schedules": lambda ledger: ledger.get_schedules(["digest"]),
+    "declared_schedules": lambda ledger: ledger.declared_schedules(),
+    "key_schedules": lambda ledger: ledger.key_schedules("digest", after="", limit=9),
+    "count_key_schedules": lambda ledger: ledger.count_key_schedules(),
+    "first_schedule_time": lambda ledger: ledger.first_schedule_time(),
+    "due_schedules": lambda ledger: ledger.due_schedules(after(1), 9),
+    "wake_schedules": lambda ledger: ledger.wake_schedules(after(1)),
+    "restored_time": lambda ledger: ledger.restored_time(),
+    "registered_versions": lambda ledger: ledger.registered_versions(DEFINITION.name),
+    "count_key_sagas": lambda ledger: ledger.count_key_sagas(DEFINITION.name, ["digest-2027-01-08"]),
 }
 MEMBERSHIP = {"open", "close", "cluster", "fence"}
 """A node acts on these only through later writes."""

@@ -1,0 +1,126 @@
+"""Each key of `for_each` takes its periods on its own, and a period's outcome is that of its keys."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from amends.v1.saga_pb2 import Saga
+from amends_coordinator.engine.schedules import scheduler
+from tests.coordinator.schedules.office import DAY, HOUR, office
+from tests.support.virtual_time import on_virtual_time
+
+pytestmark = pytest.mark.virtual_time
+
+within_a_week = partial(on_virtual_time, longest=7 * DAY)
+FIRST = "settle-2100-01-01T01Z"
+
+
+@within_a_week
+async def test_slow_key_delays_only_itself():
+    async with office(keys=["quick", "slow"], overlap=False, catch_up=DAY) as books:
+        books.durations["slow+1"] = 2.2 * HOUR
+        await books.until(3.1)
+        assert books.told("quick") == "+1 -1 +2 -2 +3 -3"
+        assert books.told("slow") == "+1"
+
+        await books.until(3.5)
+        assert books.told("slow") == "+1 -1 +2 -2 +3 -3"
+
+
+@pytest.mark.parametrize(
+    ("keys", "state", "counts"),
+    [
+        (["acme", "bolt"], Saga.STATE_COMMITTED, (2, 2, 0)),
+        (["acme", "broken", "slow"], Saga.STATE_COMPENSATED, (3, 1, 1)),
+        (["acme", "slow"], Saga.STATE_RUNNING, (2, 1, 0)),
+        ([], Saga.STATE_COMMITTED, (0, 0, 0)),
+    ],
+)
+@within_a_week
+async def test_period_has_the_worst_state_of_its_keys(keys, state, counts):
+    async with office(keys=keys) as books:
+        books.failing.add("broken+1")
+        books.durations["slow+1"] = DAY
+        await books.until(1.5)
+
+        (period,) = (await books.status()).recent_periods
+        assert period.state == state
+        assert (period.key_count, period.committed_count, period.failed_count) == counts
+        assert not period.missed
+
+
+@within_a_week
+async def test_purged_period_is_left_out_instead_of_missed():
+    async with office("0 1,2 1 * *", keys=["acme"], settings={"retention_s": 86_400}) as books:
+        await books.until(25.9)
+
+        assert [period.saga_id[-3:] for period in (await books.status()).recent_periods] == ["02Z"]
+
+
+@pytest.mark.invariant("L1")
+@within_a_week
+async def test_failing_listing_delays_no_later_tick_and_runs_its_keys_after_the_repair():
+    async with office(keys=["acme"]) as books:
+        books.failing.add("list+1")
+        await books.until(2.5)
+        assert books.told("acme") == "+2 -2"
+
+        books.failing.clear()
+        for letter in (await books.rehearsal.client.get(FIRST)).dead_letters:
+            await books.rehearsal.retry(letter.dead_letter_id)
+        await books.until(2.9)
+        assert books.told("acme") == "+2 -2 +1 -1"
+
+
+@within_a_week
+async def test_backfill_starts_only_the_keys_that_lack_their_saga():
+    async with office(keys=["acme", "bolt"]) as books:
+        await books.until(0.1)
+        await books.pause("settle/bolt")
+        await books.until(2.5)
+        await books.resume("settle/bolt")
+        await books.until(2.6)
+        assert await books.missed_hours() == [1]
+        assert await books.missed_hours(key="bolt") == [1]
+
+        await books.run(first=FIRST, last=FIRST)
+        await books.until(2.9)
+
+        assert books.told("acme") == "+1 -1 +2 -2"
+        assert books.told("bolt") == "+2 -2 +1 -1"
+        assert await books.missed_hours() == []
+
+
+@within_a_week
+async def test_own_schedule_replaces_for_each_until_it_is_deleted():
+    async with office(keys=["acme", "bolt"]) as books:
+        await books.put("acme", "30 5 * * *")
+        await books.until(1.5)
+        (period,) = (await books.status()).recent_periods
+        assert (period.state, period.key_count) == (Saga.STATE_COMMITTED, 1)
+
+        await books.rehearsal.client.delete_schedule(books.settle, "acme")
+        await books.until(2.5)
+        assert books.told("acme") == "+2 -2"
+
+
+@within_a_week
+async def test_long_list_is_handed_out_in_pages_between_other_schedules(monkeypatch):
+    monkeypatch.setattr(scheduler, "HAND_OUT_SIZE", 2)
+    hand_out = scheduler.Scheduler._handed_out
+    keys = list("abcdefg")
+
+    async def slow_hand_out(self, row, period):
+        await asyncio.sleep(25)
+        return await hand_out(self, row, period)
+
+    monkeypatch.setattr(scheduler.Scheduler, "_handed_out", slow_hand_out)
+    async with office(keys=keys) as books:
+        await books.put("own", "1 1 * * *")
+        await books.until(1.5)
+
+        begun = [event for event in books.events if "+" in event]
+        assert sorted(begun) == [f"{key}+1" for key in (*keys, "own")]
+        assert begun.index("own+1") < begun.index("g+1")
+        assert (await books.status()).recent_periods[0].key_count == len(keys)
