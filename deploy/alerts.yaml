@@ -13,7 +13,7 @@ groups:
       - record: amends:counter:value
         expr: "label_replace({__name__=~'amends_node_start_time_seconds\
           |amends_(saga_started|saga_ended|saga_unproven|saga_signal_lost|saga_given_up|api_errors)_total\
-          |amends_(node_fenced|peer_fenced|driver_failed)_total\
+          |amends_(node_fenced|peer_fenced|driver_failed|schedule_key_missed)_total\
           |amends_call_duration_seconds_count\
           |amends_(ledger_batch|compensation)_duration_seconds_bucket'},
           'counter', '$1', '__name__', '(.+)')"
@@ -79,6 +79,11 @@ groups:
         expr: >-
           sum by (job, definition, le) (
           sum_over_time(amends:counter:gain{counter="amends_compensation_duration_seconds_bucket"}[1h]))
+
+      - record: amends:schedule_key_missed:increase1h
+        expr: >-
+          sum by (job, schedule) (
+          sum_over_time(amends:counter:gain{counter="amends_schedule_key_missed_total"}[1h]))
 
       - record: amends:node_fenced:increase15m
         expr: >-
@@ -291,7 +296,7 @@ groups:
           runbook: docs/guides/alerts.md#amendssignalunclaimed
 
       - alert: AmendsScheduleMissed
-        expr: last_over_time(amends:schedule_missed:max[10m]) > 0
+        expr: last_over_time(amends:schedule_missed:max[10m]) > 0 or amends:schedule_key_missed:increase1h > 0
         labels:
           severity: ticket
         annotations:

@@ -122,6 +122,25 @@ tests:
       - alertname: AmendsScheduleMissed
         eval_time: 41m
 
+  - name: two keys of a schedule give up a period
+    interval: 1m
+    input_series:
+      - series: amends_schedule_key_missed_total{job="shop", instance="n-1", schedule="digest"}
+        values: _x5 2x70
+    alert_rule_test:
+      - alertname: AmendsScheduleMissed
+        eval_time: 4m
+      - alertname: AmendsScheduleMissed
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, schedule: digest}
+            exp_annotations:
+              summary: the schedule digest has missed 2 of its latest ticks
+              description: A period has no saga, because no worker or node was running, or because of a hold.
+              runbook: docs/guides/alerts.md#amendsschedulemissed
+      - alertname: AmendsScheduleMissed
+        eval_time: 70m
+
   - name: a saga that rolls back for a quarter of an hour
     interval: 1m
     input_series:

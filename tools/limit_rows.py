@@ -167,7 +167,7 @@ ROWS = (
     ),
     ("**Schedules**", "", ""),
     ("Missed ticks that `catch_up` starts", f"{MAX_QUEUE:,}", "Older ones stay missed"),
-    ("Periods in one backfill", f"{MAX_QUEUE:,}", "The request is refused"),
+    ("Backfilled periods in a schedule's queue", f"{MAX_QUEUE:,}", "The request is refused"),
     ("**API**", "", ""),
     (
         "A request",

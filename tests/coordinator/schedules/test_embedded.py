@@ -1,5 +1,6 @@
 """Schedules in an embedded application, whose processes run in turn on SQLite, or side by side on PostgreSQL."""
 
+import asyncio
 import sqlite3
 import time
 from contextlib import asynccontextmanager, closing
@@ -12,7 +13,7 @@ import amends
 from amends import RunningSaga, Schedule, Service
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
-from tests.support.waiting import eventually
+from tests.support.waiting import pause
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +35,12 @@ def reports(*, takes_day=False, timeout=HOUR, cron="0 2 * * *"):
     return service
 
 
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not await condition():
+            await pause()
+
+
 class Process:
     def __init__(self, client, channel):
         self.client = client
@@ -47,7 +54,7 @@ class Process:
             ids = [saga.saga_id async for saga in self.client.list(states=["committed"])]
             return sorted(ids) == [f"report-2031-03-0{day}" for day in days]
 
-        await eventually(is_done, what=f"the reports of {days} have committed")
+        await until(is_done)
 
 
 @pytest.fixture
@@ -110,7 +117,7 @@ async def test_restore_leaves_earlier_periods_to_the_operator(serve, tmp_path, l
             periods = (await process.status()).recent_periods
             return periods[0].missed and not any(period.queued for period in periods)
 
-        await eventually(is_given_up, what="the periods since the backup are missed")
+        await until(is_given_up)
         assert len([saga async for saga in process.client.list()]) == 1
 
         backfill = pb.RunScheduleRequest(name="report", first="2031-03-02", last="2031-03-02", reason="it has not run")

@@ -106,6 +106,7 @@ EXEMPT = {
         "Service.saga(schedule)",
         *(f"{rpc}(scope=SCOPE_SCHEDULE)" for rpc in ("PlaceHold", "ReleaseHold")),
         *(f"RunSchedule({field})" for field in ("name", "first", "last", "again_id", "reason", "claimed_actor")),
+        *(f"RunSchedule({field})" for field in ("key", "validate_only")),
     ),
     "it sends nothing to the coordinator, and the comparison with plain asyncio calls it": ("Rejected.dismiss",),
     "only the outbox relay calls it": ("SagaClient.start_stored",),

@@ -16,9 +16,10 @@ from sqlalchemy import insert, select, text, update
 
 from amends_coordinator.core.model.ids import NodeId
 from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.engine.schedules.rules import new_row
 from amends_coordinator.ledger.claims import ClaimSelector
 from amends_coordinator.ledger.factory import dialect_of, upgrade
-from amends_coordinator.ledger.sql import encode, expiry, handover, membership, schema, signal_keys
+from amends_coordinator.ledger.sql import encode, expiry, handover, membership, schedules, schema, signal_keys
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ledger.sql.read import dead_letters, listing, open_calls, queues, reads
 from amends_coordinator.ledger.sql.sqlite import direct
@@ -27,6 +28,7 @@ from amends_coordinator.ports.ledger import UNLIMITED_QUOTA, ClaimQuota
 from amends_coordinator.ports.ledger.cluster import Application
 from amends_coordinator.ports.ledger.filters import SagaFilter
 from amends_coordinator.ports.ledger.queues import QueueStates
+from amends_coordinator.ports.ledger.schedules import Source, Timing
 from amends_coordinator.ports.ledger.signal_keys import KeptSignal
 from amends_coordinator.ports.ledger.waiting import from_column
 from tests.support.docs.pages import CHECKOUT
@@ -54,7 +56,8 @@ POSTGRESQL_READS = """
     SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
     WHERE coalesce((SELECT indrelid FROM pg_index WHERE indexrelid = oid), oid)
         IN ('saga'::regclass, 'amends_lock'::regclass, 'node'::regclass,
-            'amends_signal_key'::regclass, 'amends_key_contender'::regclass, 'amends_kept_signal'::regclass)
+            'amends_signal_key'::regclass, 'amends_key_contender'::regclass, 'amends_kept_signal'::regclass,
+            'amends_schedule'::regclass)
 """
 
 
@@ -362,3 +365,36 @@ def test_other_keys_do_not_slow_a_send_or_a_claim(dialect):
         costs.append(cost(dialect, send_and_claim, is_read=False))
 
     assert costs[1] <= costs[0] + PAGE
+
+
+def test_idle_node_and_a_page_read_no_other_keys_schedule(dialect):
+    def add_rows(keys, source=Source.CLIENT):
+        fields = {"source": source, "timing": Timing(expression="0 8 * * *", zone="UTC"), "due_time": NOW + 1}
+        with connected(dialect.writer_engine()) as connection:
+            dialect.begin_write(connection)
+            schedules._put(connection, dialect, [replace(new_row("digest", key), **fields) for key in keys], None)
+            if connection.dialect.name == "postgresql":
+                connection.exec_driver_sql("ANALYZE amends_schedule")
+            dialect.commit(connection)
+
+    def run_queries(connection):
+        class Store(schedules.SqlScheduleStore):
+            async def _read(self, run_query, *arguments):
+                return run_query(connection, *arguments)
+
+        async def read(store):
+            await store.first_schedule_time()
+            await store.due_schedules(NOW, PAGE)
+            await store.declared_schedules()
+            await store.count_key_schedules(waiting_before=NOW)
+            await store.wake_schedules(NOW)
+            await store.key_schedules("digest", after="", limit=PAGE)
+
+        asyncio.run(read(Store(dialect)))
+
+    add_rows([None], Source.CODE)
+    add_rows(map(str, range(FEW)))
+    with_few = cost(dialect, run_queries, is_read=True)
+    add_rows(map(str, range(FEW, MANY)))
+
+    assert 0 < cost(dialect, run_queries, is_read=True) < 2 * with_few

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 import pytest
 
 from amends_coordinator.core.model.states import DeadLetterReason
-from amends_coordinator.engine.schedules.rules import new_row
+from amends_coordinator.engine.schedules.rules import due_in, new_row
 from amends_coordinator.ledger.factory import dialect_of, upgrade
 from amends_coordinator.ledger.sql.ledger import SqlLedger
 from amends_coordinator.ports.ledger import Ledger, LedgerUnavailableError, LetterFilter, ParticipantRow
@@ -234,7 +234,7 @@ CALLS = {
     "keep_signal": lambda ledger: ledger.keep_signal(KEPT),
     "list_kept_signals": lambda ledger: ledger.list_kept_signals(limit=9),
     "replace_kept_signal": lambda ledger: ledger.replace_kept_signal(KEPT, None),
-    "put_schedules": lambda ledger: ledger.put_schedules([replace(new_row("digest", "acme"), due_time=after(1))]),
+    "put_schedules": lambda ledger: ledger.put_schedules([due_in(new_row("digest", "acme"), 0, 1)]),
     "get_schedules": lambda ledger: ledger.get_schedules(["digest"]),
     "declared_schedules": lambda ledger: ledger.declared_schedules(),
     "key_schedules": lambda ledger: ledger.key_schedules("digest", after="", limit=9),
