@@ -124,3 +124,12 @@ async def test_long_list_is_handed_out_in_pages_between_other_schedules(monkeypa
         assert sorted(begun) == [f"{key}+1" for key in (*keys, "own")]
         assert begun.index("own+1") < begun.index("g+1")
         assert (await books.status()).recent_periods[0].key_count == len(keys)
+
+
+@within_a_week
+async def test_each_key_is_its_own_fairness_key():
+    async with office(keys=["acme", "bolt"]) as books:
+        await books.until(1.5)
+
+        sagas = [await books.rehearsal.client.get(f"{FIRST}-{key}") for key in books.keys]
+        assert [saga.labels["amends.fairness_key"] for saga in sagas] == books.keys

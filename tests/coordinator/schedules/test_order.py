@@ -1,10 +1,13 @@
 """Which periods wait for the previous one, and which of the waiting ticks `catch_up` gives up."""
 
-from datetime import timedelta
+import asyncio
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
 
+from amends import RunningSaga, Schedule, Service
+from amends.testing import Rehearsal
 from tests.coordinator.schedules.office import DAY, HOUR, office
 from tests.support.virtual_time import on_virtual_time
 
@@ -96,3 +99,36 @@ async def test_queue_continues_after_each_crash():
         await books.until(0.5)
 
         assert books.told() == "+11 -11 +12 -12 +13 -13"
+
+
+@within_a_week
+async def test_lock_that_does_not_wait_loses_no_caught_up_period():
+    books = Service("order.Locked", barrier=False)
+
+    @books.saga(timeout=HOUR, lock_timeout=timedelta(0), schedule=Schedule("0 * * * *", "UTC", catch_up=DAY))
+    async def settle(saga: RunningSaga) -> None:
+        await saga.sleep("work", timedelta(seconds=5))
+
+    settle.lock("books")
+    async with Rehearsal({"books": [books]}, schedules=True) as rehearsal:
+        rehearsal.kill(restart_after=4.5 * HOUR)
+        await asyncio.sleep(4.9 * 3_600)
+
+        assert len([saga async for saga in rehearsal.client.list(states=["committed"])]) == 4
+
+
+@pytest.mark.invariant("S9")
+@within_a_week
+async def test_second_tick_in_an_hour_of_spring_gets_the_id_of_its_minute():
+    """02:30 moves to 03:00. That tick keeps its id, because a node of 0.13.0 starts it under that id too."""
+    books = Service("order.Spring", barrier=False)
+
+    @books.saga(timeout=HOUR, schedule=Schedule("30 1-4 * * *", "Europe/Berlin"))
+    async def export(saga: RunningSaga) -> None: ...
+
+    evening = datetime(2100, 3, 27, 20, tzinfo=UTC)
+    async with Rehearsal({"books": [books]}, schedules=True, start_time=evening) as rehearsal:
+        await asyncio.sleep(12 * 3_600)
+
+        ids = [saga_id.partition("T")[2] for saga_id in rehearsal._store.records]
+        assert ids == ["00Z", "01Z", "0130Z", "02Z"]

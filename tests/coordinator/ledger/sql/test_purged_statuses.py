@@ -51,6 +51,7 @@ async def test_migration_erases_only_the_status_of_purged_sagas(database, reques
         connection.exec_driver_sql("ALTER TABLE amends_compatibility DROP COLUMN restored_time")
         connection.exec_driver_sql("ALTER TABLE saga_definition DROP COLUMN registered_time")
         connection.exec_driver_sql("ALTER TABLE saga_definition DROP COLUMN worker_ids")
+        connection.exec_driver_sql("ALTER TABLE saga DROP COLUMN repair")
         connection.exec_driver_sql("DROP TABLE amends_schedule")
         connection.exec_driver_sql("DROP TABLE amends_key_contender")
         connection.exec_driver_sql("DROP TABLE amends_signal_key")
