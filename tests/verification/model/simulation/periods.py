@@ -107,7 +107,7 @@ class ScheduledWorld(World):
     def back_up(self):
         """Copy the ledger, and what the checks of calls and writes have seen of it."""
         tables = {name: _copy_table(table) for name, table in asdict(self.store).items()}
-        names = ("launch_answers", "_attempts", "_end_states", "_in_flight", "_requests", "_known_ids")
+        names = ("launch_answers", "_attempts", "_end_states", "_requests", "_known_ids")
         observations = {name: copy(getattr(self, name)) for name in names}
         return Backup(self.now_s(), MemoryStore(**tables), self._expressions, observations)
 
@@ -125,6 +125,10 @@ class ScheduledWorld(World):
         if saga_id not in self._known_ids:
             self._known_ids.add(saga_id)
             self._check_start(self.store.records[saga_id].stored.saga)
+
+    def _check_slots(self, node, saga):
+        if self._held_s == -inf:  # An attempt that meets the hold of a restore takes no slot, and is not sent.
+            super()._check_slots(node, saga)
 
     def _check_start(self, saga):
         self.record("period_started", saga.id)

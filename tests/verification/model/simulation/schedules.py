@@ -14,8 +14,6 @@ from copy import deepcopy
 from datetime import timedelta
 from types import SimpleNamespace
 
-from structlog.testing import capture_logs
-
 from amends.v1.operator_service_pb2 import ListSchedulesRequest, ReleaseHoldRequest
 from amends.v1.registry_service_pb2 import DeregisterParticipantRequest
 from amends_coordinator.core.model.commands import CommandRefusedError
@@ -54,15 +52,26 @@ LONGEST_GAP_S = 150
 PARTICIPANT_LEASE_S = 90
 POLL_S = 30
 SETTLING_POLLS = 4
+CHANCES = {
+    "revert": 0.6,
+    "gap_without_workers": 0.3,
+    "old_replica": 0.3,
+    "long_outage": 0.2,
+    "web_process": 0.3,
+    "namesake": 0.3,
+    "restore": 0.3,
+}
+"""The probability of each event, in each deployment that allows it."""
 CONTEXT = SimpleNamespace(peer=lambda: "simulation", invocation_metadata=tuple)
 
 
-def simulate_schedules(seed: int) -> Report:
-    async def main():
-        return await ScheduleSimulation(ScheduledWorld(seed)).run()
+def simulate_schedules(seed: int, chances: dict[str, float] = CHANCES) -> Report:
+    """Run one seed. An event that `chances` leaves out never happens."""
 
-    # A warning for each fault would fill the output.
-    with asyncio.Runner(loop_factory=ProcessLoop) as runner, capture_logs():
+    async def main():
+        return await ScheduleSimulation(ScheduledWorld(seed), chances).run()
+
+    with asyncio.Runner(loop_factory=ProcessLoop) as runner:
         return runner.run(main())
 
 
@@ -101,19 +110,16 @@ class SchedulingNode(Node):
         self.spawn(self._schedule())
 
     async def _schedule(self):
-        try:
+        with suppress(NodeFencedError):
             await asyncio.gather(self._api.registry.follow(5), self._api.scheduler.run(longest_sleep_s=10))
-        except NodeFencedError:
-            pass
-        except Exception as error:  # noqa: BLE001 - reported as a violation
-            self._world.require(False, f"the scheduler of {self.id} failed: {error!r}")
 
 
 class ScheduleSimulation(Simulation):
     node_class = SchedulingNode
 
-    def __init__(self, world):
+    def __init__(self, world, chances):
         super().__init__(world)
+        self._chances = chances
         self._catch_up = self.random.choice((None, timedelta(days=1)))
         self._releases = []
         world.on_launch = lambda launch: world.network.spawn(self._end_run(launch))
@@ -139,6 +145,7 @@ class ScheduleSimulation(Simulation):
             for task in (*watchers, *(worker.task for worker in world.workers)):
                 if task.done():
                     task.result()
+            self._check_nodes(is_idle=False)
             world.check_periods(catches_up=self._catch_up is not None)
             unfinished = [key for key, record in world.store.records.items() if not record.stored.saga.state.ended]
             return Report(world.violations[:], unfinished, dict(world.counts), world.trace[:])
@@ -147,21 +154,26 @@ class ScheduleSimulation(Simulation):
 
     async def _live_through_a_release(self, *, is_first):
         world = self.world
-        backup = world.back_up() if not is_first and world.chance(0.3) else None
+        backup = world.back_up() if not is_first and self._happens("restore") else None
         await asyncio.gather(self._deploy(self._next_release()), self._inject(), self._inject())
 
-        if world.chance(0.2):
+        if self._happens("long_outage"):
             world.outage_until_s = world.time() + LONG_OUTAGE_S
             await asyncio.sleep(LONG_OUTAGE_S)
         for _ in range(RELEASE_S // 30):
             await asyncio.gather(asyncio.sleep(30), self._inject())
 
         for kind, release in (("web_process", WEB_PROCESS), ("namesake", NAMESAKE)):
-            if not world.counts[kind] and world.chance(0.3):
-                world.record(kind)
+            if not world.counts[kind] and self._happens(kind):
                 self._start_worker(release)
         if backup is not None:
             await self._restore(backup)
+
+    def _happens(self, event):
+        happens = self.world.chance(self._chances.get(event, 0))
+        if happens:
+            self.world.record(event)
+        return happens
 
     def _new_release(self, expression):
         release = Release(
@@ -175,8 +187,7 @@ class ScheduleSimulation(Simulation):
 
     def _next_release(self):
         scheduled = [release for release in self._releases if release.expression]
-        if len(scheduled) > 1 and self.world.chance(0.6):
-            self.world.record("revert")
+        if len(scheduled) > 1 and self._happens("revert"):
             return scheduled[-2]
 
         expression = self.random.choice(EXPRESSIONS[self.world.period_min])
@@ -186,33 +197,35 @@ class ScheduleSimulation(Simulation):
 
     async def _deploy(self, release):
         world = self.world
-        world.record("deployment", str(release))
+        world.record("deployment")
         old = [worker for worker in world.workers if worker.release in self._releases]
 
-        if old and world.chance(0.3):
-            world.record("gap_without_workers")
+        if old and self._happens("gap_without_workers"):
             await self._stop_workers(old)
             await asyncio.sleep(self.random.uniform(0, LONGEST_GAP_S))
         self._start_worker(release)
 
         await asyncio.sleep(self.random.uniform(1, 10))
-        if old and world.chance(0.3):
-            replica = self._start_worker(self.random.choice(old).release)
-            world.record("old_replica", str(replica.release))
-            old.append(replica)
+        if old and self._happens("old_replica"):
+            old.append(self._start_worker(self.random.choice(old).release))
         await asyncio.sleep(self.random.uniform(1, 20))
         await self._stop_workers(old)
 
     async def _restore(self, backup):
-        """Follow the restore guide. The workers keep running."""
+        """Follow the restore guide, which restarts the workers so that they register their definitions again."""
         world = self.world
-        world.record("restore")
+        world.record("restored_ledger")
         for node in self.nodes:
             node.exit()
         world.restore(backup)
         world.outage_until_s = world.time() + self.random.uniform(0, 60)
 
         await self._pick_node()
+        running = [worker for worker in world.workers if not worker.task.done()]
+        await self._stop_workers(running)
+        for worker in running:
+            self._start_worker(worker.release)
+
         await asyncio.sleep(self.random.uniform(3 * LEASE_S, 60))
         request = ReleaseHoldRequest(scope="SCOPE_EVERYTHING", reason="compared")
         await self._call(lambda node: node.operator.ReleaseHold(request, CONTEXT))
@@ -220,6 +233,7 @@ class ScheduleSimulation(Simulation):
     def _start_worker(self, release):
         world = self.world
         worker = Worker(release, f"instance-{len(world.workers)}", live_s=world.time())
+        world.record("worker", str(release))
         worker.task = world.network.spawn(self._run_worker(worker))
         world.workers.append(worker)
         return worker
@@ -233,6 +247,8 @@ class ScheduleSimulation(Simulation):
         request, definitions = deepcopy(registrations(worker.release))
         request.instance.instance_id = worker.instance_id
         request.instance.address = "worker:1"
+        for definition in definitions:
+            definition.instance_id = worker.instance_id
 
         await asyncio.gather(self._renew(worker, request), *map(self._register_definition, definitions))
         leaving = DeregisterParticipantRequest(name=request.name, instance_id=worker.instance_id)

@@ -106,11 +106,14 @@ class World:
         if saga.function is not None:
             self._check_deferred_abort(saga)
             self._record_launch_answer(saga)
+        self._check_slots(node, saga)
+
+    def _check_slots(self, node, saga):
         slots = Counter(slot.queue.method for slot in node.slots)
         in_flight = {(call.key, call.method, call.attempt) for call in saga.intents if call.in_flight}
-        new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga_id, set()))
-        self.require(new <= slots, f"S13: {node_id} recorded an attempt of {saga_id} without a slot")
-        self._in_flight[saga_id] = in_flight
+        new = Counter(method for _, method, _ in in_flight - self._in_flight.get(saga.id, set()))
+        self.require(new <= slots, f"S13: {node.id} recorded an attempt of {saga.id} without a slot")
+        self._in_flight[saga.id] = in_flight
 
     def _check_deferred_abort(self, saga):
         """The client repeats its abort, which could hide that the first one was lost."""
