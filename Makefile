@@ -256,7 +256,7 @@ bench-outage: $(VENV)/.ready ## Measure bursts, sagas whose vendor is down, and 
 	@$(RUN)/python -m benchmarks.bench_outage $(ARGS)
 
 .PHONY: bench-schedule
-bench-schedule: $(VENV)/.ready ## Run a tick for 1,000 tenants through a kill, on PostgreSQL (ARGS="--tenants 10000")
+bench-schedule: $(VENV)/.ready ## Measure 100,000 idle schedules, and ticks through a kill, on PostgreSQL (ARGS="--due 1000")
 	@$(RUN)/python -m benchmarks.bench_schedule $(ARGS)
 
 .PHONY: bench-batch
