@@ -255,7 +255,7 @@ async def test_group_commands_change_exactly_the_dead_letters_shown(large):
         assert f"dry run: {count} dead letters match" in dry_run
 
     async with httpx.AsyncClient(base_url=large.url, trust_env=False, timeout=30) as browser:
-        assert "Retry 1 dead letter?" in (await browser.get("/dead-letters/retry?method=-")).text
+        assert "Resolve 1 dead letter?" in (await browser.get("/dead-letters/resolve?method=-")).text
         assert "Retry 1 dead letter?" in (await browser.get("/dead-letters/retry?error_reason=SHIPPED")).text
         assert "SHIPPED</code> the parcel has left" in (await browser.get("/sagas/mixed")).text
         path = re.findall(r'href="(/dead-letters/retry\?[^"]+)"', (await browser.get("/dead-letters")).text)[0]

@@ -24,9 +24,10 @@ from amends.cli.operator.bulk import BulkRun
 from amends.cli.operator.connection import Connection
 from amends.cli.operator.errors import CommandError
 from amends.cli.operator.payloads import pack_response
-from amends.errors import AmendsError, CoordinatorError
+from amends.errors import AmendsError, CoordinatorError, PastPointOfNoReturnError
 from amends.v1 import operator_service_pb2 as pb
 from amends.v1.saga_pb2 import DeadLetter
+from amends.v1.saga_service_pb2 import AbortSagaRequest
 from tests.support.waiting import pause
 
 pytestmark = [pytest.mark.console, pytest.mark.slow]
@@ -116,10 +117,9 @@ def step(form, method, **options):
 
 
 class Kind(NamedTuple):
-    """The steps of a saga, and the number of its dead letters. A terminated saga is stopped in its last step."""
+    """The steps of a saga. A terminated saga is stopped in its last step."""
 
     steps: tuple[Step, ...]
-    letter_count: int = 1
     is_terminated: bool = False
 
 
@@ -131,7 +131,7 @@ KINDS = {
     "pivot_without_key": Kind((step("pivot", lose, guarantee=Guarantee.NONE),)),
     "retriable": Kind((step("pivot", pay), step("retriable", decline, retry=ONCE))),
     "compensation": Kind((step("call", keep, compensation_retry=ONCE), step("pivot", decline))),
-    "terminated_action": Kind((step("call", keep), step("call", hang)), letter_count=2, is_terminated=True),
+    "terminated_action": Kind((step("call", keep), step("call", hang)), is_terminated=True),
     "terminated_child": Kind((step("pivot", child),), is_terminated=True),
 }
 
@@ -144,14 +144,21 @@ def declared(kind):
     return saga
 
 
-async def call_steps(saga, order):
+@shop.saga(timeout=2 * HOUR)
+async def function(saga: RunningSaga, order: Order) -> None:
     for number, (form, method, options) in enumerate(KINDS[order.kind].steps):
         await getattr(saga, form)(f"s{number}", method(order), **options)
 
 
-@shop.saga(timeout=2 * HOUR)
-async def function(saga: RunningSaga, order: Order) -> None:
-    await call_steps(saga, order)
+async def drive(saga, order):
+    """A client passes its pivot and the later steps to the commit."""
+    deferred = []
+    for number, (form, method, options) in enumerate(KINDS[order.kind].steps):
+        if form == "call":
+            await saga.call(f"s{number}", method(order), **options)
+        else:
+            deferred.append(saga.defer(f"s{number}", method(order), **options))
+    await saga.commit(pivot=deferred[0], then=deferred[1:])
 
 
 @shop.saga(timeout=HOUR, retry=ONCE)
@@ -176,17 +183,18 @@ async def bench(tmp_path):
     async with (
         amends.embedded(f"sqlite:///{tmp_path}/ledger.db", services=[shop]) as client,
         serve_console(Config(coordinator=client.target, port=0)) as url,
-        httpx.AsyncClient(base_url=url, trust_env=False, timeout=60) as web,
+        httpx.AsyncClient(base_url=url, trust_env=False, timeout=60, follow_redirects=True) as web,
     ):
         api = Connection(client.target)
         yield Bench(client, api, web)
         await api.close()
 
 
-async def open_letters(bench, saga_id, count):
+async def open_letters(bench, saga_id):
+    """Wait for a saga's dead letters. A termination opens all of them at once."""
     request = pb.ListDeadLettersRequest(saga_id=saga_id)
-    async with asyncio.timeout(30):
-        while len(letters := (await bench.api.call(bench.api.operator.ListDeadLetters, request)).dead_letters) < count:
+    async with asyncio.timeout(60):
+        while not (letters := (await bench.api.call(bench.api.operator.ListDeadLetters, request)).dead_letters):
             await pause()
     return sorted(letters, key=lambda letter: letter.step)
 
@@ -204,22 +212,22 @@ async def park(bench, style, name, saga_id):
     order = Order(name)
     is_open = asyncio.Event()
 
-    async def drive():
+    async def open_and_drive():
         with suppress(AmendsError):
             async with bench.client.open(saga_id) as saga:
                 is_open.set()
-                await call_steps(saga, order)
+                await drive(saga, order)
 
     driver = None
     if style == "client-driven":
-        driver = asyncio.create_task(drive())
+        driver = asyncio.create_task(open_and_drive())
         await is_open.wait()
     else:
         await bench.client.start(function if style == "function" else declared(name), order, saga_id=saga_id)
 
     if kind.is_terminated:
         await terminate_in_step(bench, saga_id, f"s{len(kind.steps) - 1}")
-    letters = await open_letters(bench, saga_id, kind.letter_count)
+    letters = await open_letters(bench, saga_id)
     if driver:
         driver.cancel()
         await asyncio.wait([driver])
@@ -287,18 +295,34 @@ async def is_accepted_in_bulk(bench, letter, command):
     return (await run.apply()).applied == 1
 
 
-async def check_offers(bench, park_copy, letter_count=1):
+async def check_abort(bench, saga_id):
+    """An abort is offered if it changes the saga, and so never twice."""
+    api = bench.api
+    for _ in range(2):
+        before = await api.get(saga_id)
+        is_offered = 'name="reason"' in (await bench.web.get(f"/sagas/{saga_id}/abort")).raise_for_status().text
+
+        with suppress(PastPointOfNoReturnError):
+            await api.call(api.sagas.AbortSaga, AbortSagaRequest(saga_id=saga_id, reason="test", allow_pending=True))
+
+        after = await api.get(saga_id)
+        has_changed = (after.abort_requested, after.abort_pending) != (before.abort_requested, before.abort_pending)
+        assert is_offered == has_changed
+
+
+async def check_offers(bench, park_copy):
+    shown = await park_copy("shown")
     trials = [
         (in_bulk, position, command)
         for in_bulk in (False, True)
-        for position in range(letter_count)
+        for position in range(len(shown))
         for command in (BULK if in_bulk else SINGLE)
     ]
     copies = await asyncio.gather(*(park_copy(f"copy-{number}") for number in range(len(trials))))
 
     offered = set()
     for in_bulk in (False, True):
-        for position, letter in enumerate(copies[0]):
+        for position, letter in enumerate(shown):
             commands = await offered_by_forms(bench, letter, in_bulk=in_bulk)
             offered |= {(in_bulk, position, command) for command in commands}
 
@@ -310,18 +334,22 @@ async def check_offers(bench, park_copy, letter_count=1):
     assert accepted
     assert offered == accepted
 
+    await check_abort(bench, "shown")
+
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("style", ["declared", "function", "client-driven"])
 async def test_exactly_the_offered_commands_settle_a_parked_call(bench, style, name):
-    await check_offers(bench, lambda saga_id: park(bench, style, name, saga_id), KINDS[name].letter_count)
+    if (style, name) == ("client-driven", "terminated_child"):
+        pytest.skip("a client-driven saga has no children")
+    await check_offers(bench, lambda saga_id: park(bench, style, name, saga_id))
 
 
 @pytest.mark.parametrize("saga", [broken, late, stopped], ids=["failed function", "timeout after the pivot", "stopped"])
 async def test_exactly_the_offered_commands_settle_a_whole_saga(bench, saga):
     async def park_copy(saga_id):
         await bench.client.start(saga, Order(""), saga_id=saga_id)
-        return await open_letters(bench, saga_id, 1)
+        return await open_letters(bench, saga_id)
 
     await check_offers(bench, park_copy)

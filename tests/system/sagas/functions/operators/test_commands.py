@@ -103,7 +103,7 @@ async def test_a_failed_run_shows_its_exception_and_a_resolution_gives_the_outpu
     else:
         assert "launches the function again" in (await form(browser, "Retry")).text
         bulk_form = (await browser.get("/dead-letters/resolve")).text
-        assert "remaining steps never run" in bulk_form or "needs its own response" in bulk_form
+        assert "the response is required" in bulk_form
         assert "did-not-happen" not in bulk_form
         resolving = await form(browser, "Resolve")
         shown = resolving.text
