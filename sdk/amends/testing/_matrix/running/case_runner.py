@@ -1,6 +1,7 @@
 """Runs and checks one case of a fault matrix.
 
 The saga runs with the case's faults. If it needs an operator, the faults are lifted and its dead letters are retried.
+A saga that stops for its `repair_timeout` is left to roll back, unless the case is one that retries it.
 After it ends, delayed requests reach restarted participants and some time passes. The case passes if:
 
 * the saga ended in a state that the fault allows, or the fault never fired;
@@ -40,10 +41,12 @@ from amends.testing._matrix.checks.outcomes import (
     handlers_recovered,
     reached_limit,
 )
+from amends.testing._matrix.injection.catalogue import RETRIED_SUFFIX
 from amends.testing._matrix.injection.faults import ACTION, Delivery, Send, SignalFault
 from amends.testing._matrix.injection.keyed_requests import KeyedRequests
 from amends.testing._matrix.injection.traces import Trace
 from amends.testing._matrix.report import Result, direction_text, findings_of, letter_text, state_text
+from amends.testing._matrix.running.repairs import retry_or_let_expire
 from amends.testing._matrix.running.script import Script
 from amends.testing._matrix.webhooks import Provider, Wait, Webhook
 from amends.testing._matrix.world import End, MatrixSpec, SharedWorld, Trait, World
@@ -271,6 +274,12 @@ class CaseRunner:
                 return saga
             if not letters:
                 return self._give_up(saga, "although it has no open dead letter")
+
+            failures = [letter for letter in letters if letter.reason == letter.REASON_FAILED]
+            if failures:
+                await retry_or_let_expire(self._rehearsal, self.script, failures)
+                continue
+
             if unrepeatable := next(filter(self._retry_may_double, letters), None):
                 self._leave_to_operator(saga, unrepeatable)
                 return None
@@ -496,12 +505,15 @@ class CaseRunner:
                 )
 
     def _history(self, definition: AnySaga, saga: saga_pb2.Saga) -> History:
+        """A rewound step has had several keys and outcomes, so only the world's check judges it."""
+        rewound = self.script.rewound
+        unchecked = self._resolved | rewound
         return History(
             saga=definition,
-            calls=self.script.calls_of(saga.saga_id),
+            calls=[call for call in self.script.calls_of(saga.saga_id) if (saga.saga_id, call.step) not in rewound],
             state=state_text(saga),
             actions=_action_states(saga),
-            settled_by_hand=frozenset(step for saga_id, step in self._resolved if saga_id == saga.saga_id),
+            settled_by_hand=frozenset(step for saga_id, step in unchecked if saga_id == saga.saga_id),
         )
 
     def _check_demands(self, saga: saga_pb2.Saga, history: History) -> None:
@@ -521,6 +533,9 @@ class CaseRunner:
 
     def _is_excused(self, saga: saga_pb2.Saga, history: History) -> bool:
         """Whether correct code may end in this state, although the case expects another."""
+        if self._case.fault.endswith(RETRIED_SUFFIX):
+            return False  # The retry has lifted the fault, and restarted every limit.
+
         step = self._case.step
         step_states = {history.actions.get(step), self.script.states.get(step)}
         if step_states & {"FAILED", "TIMED_OUT"}:

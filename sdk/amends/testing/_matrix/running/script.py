@@ -50,6 +50,7 @@ class Script(RunFactory):
         waits: The progress of each wait and sleep, by saga id and step without its path.
         progress: Reports each reply of a handler and each new wait, until the faults are lifted.
         incarnation: The number of the current coordinator, from 1.
+        rewound: The saga id and name of each step that an operator's retry has undone and repeated.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class Script(RunFactory):
         self.states: dict[str, str] = {}
         self.calls: list[ObservedCall] = []
         self.incarnation = 1
+        self.rewound: set[tuple[str, str]] = set()
         self._order = 0
         self._streaks = defaultdict[str, FailureStreak](FailureStreak)
         self.waits = defaultdict[tuple[str, str], Wait](Wait)
