@@ -23,6 +23,7 @@ from amends_coordinator.ledger.memory.store import MemoryStore
 from tests.support.processes import CHECKOUT
 from tests.verification.model.simulation.__main__ import main
 from tests.verification.model.simulation.late_requests import simulate_late_requests
+from tests.verification.model.simulation.retries import simulate_retries
 from tests.verification.model.simulation.shared_limit import simulate_shared_limit
 from tests.verification.model.simulation.signal_keys import simulate_signal_keys
 from tests.verification.model.simulation.simulation import FAULTS, simulate
@@ -43,6 +44,7 @@ def test_invariants_hold_under_every_fault(capsys):
     assert {"suspension", "stale_run", "run_crash", "run_error", "deferred_abort", "cancellation"} <= kinds
     assert {"launch_answer_with_request", "launch_answer_after_delay", "unstored_outcome"} <= kinds
     assert {"definite_refusal", "final_refusal", "undecided_refusal"} <= kinds
+    assert {"retry", "rewind", "refused_retry", "abort_in_undo", "crash_in_undo", "repair_timeout"} <= kinds
     assert {"kept_signal", "keyed_signal", "key_in_use", "redirect"} <= kinds
     assert {"deployment", "old_replica", "period_started", "period_missed"} <= kinds
 
@@ -95,6 +97,14 @@ def test_charge_after_a_cancellation_is_found(monkeypatch):
     monkeypatch.setattr(guards, "has_seen_everything", lambda *_: True)
     reports = (simulate(seed, locking_sagas=0, functions=12) for seed in range(40))
     assert any("charges after a cancellation" in found for report in reports for found in report.violations)
+
+
+@pytest.mark.slow
+@pytest.mark.invariant("S6")
+def test_rewind_across_a_pivot_is_found(monkeypatch):
+    monkeypatch.setattr(guards, "effect_is_permanent", lambda *_: False)
+    reports = (simulate_retries(seed) for seed in range(40))
+    assert any("after its saga's pivot" in found for report in reports for found in report.violations)
 
 
 def _only_if_it_has_none(saga, outcome_token):

@@ -8,7 +8,7 @@ needs, and no decision may drop it.
 In some scenarios (`ARGS="--only queues"`), any call may wait for a slot or be turned away, any number of times. In
 others (`ARGS="--only locks"`), a saga may start as a waiter, and be blocked or granted its locks at any time.
 
-There are seven more searches:
+There are eight more searches:
 
 * `client_driven.py`: The requests and timeouts of client-driven sagas.
 * `restored_clients.py`: A restore of each state of a client-driven saga.
@@ -19,6 +19,8 @@ There are seven more searches:
 * `long_steps/`: Steps and compensations with a heartbeat (`ARGS="--only heartbeats"`). A handler reports, lives on
   until its next report after its call has ended, or hangs and may wake. After a checkpoint it may refuse or ask to try
   later, and its lookup may accept a part of the work. A clean commit must still have every piece.
+* `repairs/`: Declared sagas and saga functions that stop for a `repair_timeout`, and that an operator retries or
+  rewinds at any moment (`ARGS="--only repairs"`). Aborts, crashes and timeouts may interrupt the undo.
 * `parents.py`: Every kind of call to a child saga, against an abstract child. Starts fail before or after the insert,
   reports arrive early, late or twice, and an unrelated saga takes the id. From every state, the parent must be able to
   end without a further fault.

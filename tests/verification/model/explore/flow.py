@@ -84,7 +84,8 @@ def _wait(move: Move, step: StepPlan, action: Intent) -> Iterator[str]:
             yield f"S3: {step.name} succeeded without an approving signal, or before its dependencies"
     elif action.response == b"yes" and action.state in (IntentState.REJECTED, IntentState.FAILED):
         yield f"S11: {step.name} timed out although its signal was accepted"
-    if action.next_attempt_time is not None and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
+    has_timer = action.next_attempt_time is not None and not move.saga.is_stopped
+    if has_timer and move.saga.due_time > max(action.next_attempt_time, move.cause.at.now):
         yield f"L1: the saga sleeps past the timeout of {step.name}"
 
 

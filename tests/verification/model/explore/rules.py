@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from amends_coordinator.core.model.answer import CONFLICT
 from amends_coordinator.core.model.barrier import KEY_REUSED
-from amends_coordinator.core.model.commands import Command, RetryDeadLetter, Terminate
+from amends_coordinator.core.model.commands import Command, FinishRewind, RetryDeadLetter, RetrySaga, Terminate
 from amends_coordinator.core.model.decision import Decision
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, Event, ExecutorFailed
 from amends_coordinator.core.model.ids import StepName, declared_name
@@ -46,6 +46,7 @@ from tests.verification.model.explore.queueing import is_turn_away
 ROLLING_BACK = (SagaState.COMPENSATING, SagaState.COMPENSATION_FAILED, SagaState.COMPENSATED)
 FORWARD_KINDS = (StepKind.PIVOT, StepKind.RETRIABLE)
 INFORMATIONAL = (DeadLetterReason.ABORT_TOO_LATE, DeadLetterReason.TIMED_OUT, DeadLetterReason.DRIVER_FAILED)
+INFORMATIONAL += (DeadLetterReason.FAILED,)
 DATA_FAILURES = ("BINDING_FAILED", "TOO_MANY_ITEMS", "UNREADABLE_PAYLOAD", "SIGNAL_REJECTED", "SIGNAL_TIMED_OUT")
 DATA_FAILURES += ("SLEEP_TOO_LONG",)
 UNDONE = (IntentState.SUCCEEDED, IntentState.NOTHING_TO_UNDO, IntentState.RESOLVED)
@@ -76,6 +77,20 @@ class Move:
     def defers_lookup(self) -> bool:
         announced = self.announcing.records.announced if self.announcing else ()
         return any(call.direction is Direction.LOOKUP and call.key in self.cause.at.queued for call in announced)
+
+    @property
+    def rewound(self) -> tuple[StepName, ...]:
+        """The steps that a rewind is undoing after this move."""
+        return self.saga.rewinding_steps
+
+    @property
+    def kept(self) -> list[Intent]:
+        """The rows of `before` that must stay. The end of a rewind removes its steps, and emptied queued signals."""
+        rows = list(self.before.intents)
+        if not isinstance(self.cause, FinishRewind) or self.saga.repair.rewound is not None:
+            return rows
+        emptied = [row.step for row in rows if "-queued-" in row.step and row.signal is None]
+        return [row for row in rows if row.step not in (*self.before.repair.rewound, *emptied)]
 
     def attempts_kept(self, intent: Intent) -> int:
         """Return the attempt number of a row of `before`, without an attempt that this move's answer turns away."""
@@ -113,6 +128,8 @@ def intent_first(move: Move) -> Iterator[str]:
         yield "the recorded calls differ from the calls made"
     if move.decision.changed is not (move.saga != move.before or move.announcing is not None):
         yield "decision.changed is wrong"
+    if move.decision.records.rewound is not None:
+        return  # The end of a rewind writes every row.
     for intent in move.saga.intents:
         if move.before.intent(*intent.key) != intent and rows.get(intent.key) != intent:
             yield f"{intent.key} changed and is not in the records"
@@ -122,7 +139,7 @@ def one_key(move: Move) -> Iterator[str]:
     """Each step and direction has one intent, one request and at most one call in flight."""
     if len({intent.key for intent in move.saga.intents}) != len(move.saga.intents):
         yield "two rows have one key"
-    for intent in move.before.intents:
+    for intent in move.kept:
         later = move.saga.intent(*intent.key)
         if later is None or later.attempt < move.attempts_kept(intent):
             yield f"{intent.key} lost its row, or its attempt number decreased"
@@ -154,7 +171,7 @@ def undone_in_order(move: Move) -> Iterator[str]:
     for call in move.calls:
         if not isinstance(call, CallCompensation) or call.attempt > 1:
             continue
-        if _awaits_forward_call(move.saga):
+        if _rewinds_call_in_flight(move) if move.rewound else _awaits_forward_call(move.saga):
             yield f"{call} begins while an action or lookup is in flight"
         before = move.before.intent(call.step, Direction.COMPENSATION)
         if before is not None and (before.waits_for or before.in_flight):
@@ -166,6 +183,12 @@ def undone_in_order(move: Move) -> Iterator[str]:
         )
         if move.saga.plan.failure_policy is FailurePolicy.HALT and _starts_a_branch_while_halted(move, call.step):
             yield f"{call} begins another branch while the saga waits for an operator"
+
+
+def _rewinds_call_in_flight(move: Move) -> bool:
+    """A rewind is no rollback, so the steps that it keeps may go on beside it."""
+    forward = (intent for intent in move.saga.intents if intent.direction is not Direction.COMPENSATION)
+    return any(intent.in_flight and intent.step in move.rewound for intent in forward)
 
 
 def _awaits_forward_call(saga: Saga) -> bool:
@@ -288,11 +311,12 @@ def nothing_is_held_back(move: Move) -> Iterator[str]:
 
 
 def point_of_no_return_holds(move: Move) -> Iterator[str]:
-    """Nothing is compensated past the point of no return. Only a pivot proven not to happen clears it."""
+    """Only a rewind compensates past the point of no return. Only a pivot proven not to happen clears that point."""
     saga = move.saga
     for call in move.calls:
         kind = saga.plan.by_name[call.step].kind
-        if isinstance(call, CallCompensation) and saga.state is not SagaState.COMPENSATING:
+        may_compensate = saga.state is SagaState.COMPENSATING or call.step in move.rewound
+        if isinstance(call, CallCompensation) and not may_compensate:
             yield f"{call} is made while the saga is {saga.state}"
         if not isinstance(call, CallAction) or call.step in _on_compensated_steps(saga):
             continue
@@ -300,7 +324,8 @@ def point_of_no_return_holds(move: Move) -> Iterator[str]:
             yield f"{call} is made before the point of no return is set"
         if saga.state is not SagaState.RUNNING and not _aborts_child(saga, call):
             yield f"{call} is made while the saga is {saga.state}"
-    if move.before.point_of_no_return_passed and not saga.point_of_no_return_passed and not _pivot_is_off(saga):
+    is_cleared = move.before.point_of_no_return_passed and not saga.point_of_no_return_passed
+    if is_cleared and not (_pivot_is_off(saga) or _has_rewound_only_unsent(move)):
         yield "the point of no return was cleared without proof"
     if saga.state in ROLLING_BACK and saga.point_of_no_return_passed:
         yield f"the saga is {saga.state} past the point of no return"
@@ -316,6 +341,18 @@ def _pivot_is_off(saga: Saga) -> bool:
     return any(
         row is not None and (row.state is IntentState.REJECTED or row.resolution is Resolution.DID_NOT_HAPPEN)
         for row in rows
+    )
+
+
+def _has_rewound_only_unsent(move: Move) -> bool:
+    """Whether a rewind covers every step that has passed the point of no return, and none of them can have run."""
+    rows = (
+        move.saga.intent(step.name, Direction.ACTION) for step in move.saga.plan.steps if step.kind in FORWARD_KINDS
+    )
+    return bool(move.rewound) and all(
+        row.step in move.rewound and row.state in (IntentState.DROPPED, IntentState.REJECTED) and not row.unsettled
+        for row in rows
+        if row is not None
     )
 
 
@@ -356,11 +393,12 @@ def ignores_keys(step: StepPlan, intent: Intent) -> bool:
 
 def never_twice_without_a_guarantee(move: Move) -> Iterator[str]:
     """A call that ignores keys and may have run gets no further attempt, except one for each retry by an operator."""
-    for before in move.before.intents:
+    for before in move.kept:
         if not ignores_keys(move.before.plan.by_name[before.step], before):
             continue
         after = move.saga.intent(*before.key)
-        if not (after.waiting or after.attempt > before.attempt) or isinstance(move.cause, RetryDeadLetter):
+        is_retry = isinstance(move.cause, RetryDeadLetter) or (isinstance(move.cause, RetrySaga) and move.cause.forced)
+        if not (after.waiting or after.attempt > before.attempt) or is_retry:
             continue
 
         was_lost = is_stopping(before) or (isinstance(move.cause, Adopted) and before.in_flight)
@@ -665,7 +703,8 @@ def conflicts_are_reported(move: Move) -> Iterator[str]:
     assumptions = saga.links.assumptions if saga.links and saga.state.ended else ()
     for name, step in assumptions:
         if name in ("UNKNOWN_ACTION_UNDONE", "OWN_RESOURCE_REMOVED") and ("NO_OTHER_OWNER", step) not in assumptions:
-            attempts = saga.intent(step, Direction.ACTION).attempts
+            action = saga.intent(step, Direction.ACTION)  # A rewind may have removed it.
+            attempts = action.attempts if action else ()
             if any(CONFLICT in (attempt.status_code, attempt.reason) for attempt in attempts):
                 yield f"{step} has met a conflict, and its assumption does not say so"
 

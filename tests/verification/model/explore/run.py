@@ -19,6 +19,8 @@ from tests.verification.model.explore.long_steps.search import explore_long
 from tests.verification.model.explore.overlaps import OVERLAP_SCENARIOS, OverlapScenario, explore_overlaps
 from tests.verification.model.explore.parent_scenarios import PARENT_SCENARIOS
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
+from tests.verification.model.explore.repairs.scenarios import REPAIR_SCENARIOS, RepairScenario
+from tests.verification.model.explore.repairs.search import explore_repairs
 from tests.verification.model.explore.restored_clients import RESTORED_SCENARIOS, RestoredScenario, explore_restored
 from tests.verification.model.explore.scenarios import EVERYTHING, SAMPLE
 from tests.verification.model.explore.shapes import Scenario
@@ -38,6 +40,7 @@ SCENARIOS = (
     *CLIENT_SCENARIOS,
     *RESTORED_SCENARIOS,
     *FUNCTION_SCENARIOS,
+    *REPAIR_SCENARIOS,
 )
 Search = Scenario | ClientScenario | DeliveryScenario | FunctionScenario | OverlapScenario | int
 """A scenario, or the seed of a mixed saga."""
@@ -90,6 +93,9 @@ def _explored(chosen: Search, *, max_states: int) -> tuple[str, Findings, int]:
         description = str(chosen)
     elif isinstance(chosen, LongScenario):
         findings = explore_long(chosen, max_states=max_states)
+        description = str(chosen)
+    elif isinstance(chosen, RepairScenario):
+        findings = explore_repairs(chosen, max_states=max_states)
         description = str(chosen)
     elif isinstance(chosen, DeliveryScenario):
         findings = explore_deliveries(chosen)

@@ -24,6 +24,7 @@ In `total_limit.py` they then divide a step's and a service's `total_concurrency
 Some of its handlers outlive their calls, and a slot may be held only by a handler that runs.
 In `late_requests.py`, requests arrive after their clients' retries, and a definite refusal must have no effect.
 In `signal_keys.py`, functions compete for keys, while senders and an operator race their claims.
+In `retries.py`, operators retry and rewind sagas, and aborts and crashes interrupt the undo.
 In `schedules.py`, the nodes start a schedule's periods through deployments, reverts and restores.
 
 `--no-fencing` substitutes a test ledger that accepts writes from fenced nodes, and must report violations of S7.

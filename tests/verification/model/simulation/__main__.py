@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 
 from tests.verification.model.simulation.late_requests import simulate_late_requests
+from tests.verification.model.simulation.retries import simulate_retries
 from tests.verification.model.simulation.schedules import simulate_schedules
 from tests.verification.model.simulation.shared_limit import simulate_shared_limit
 from tests.verification.model.simulation.signal_keys import simulate_signal_keys
@@ -32,6 +33,7 @@ def main(arguments=None) -> int:
             report += simulate_total_limit(seed)
             report += simulate_late_requests(seed)
             report += simulate_signal_keys(seed)
+            report += simulate_retries(seed)
             report += simulate_schedules(seed)
         except Exception as error:
             error.add_note(replay)

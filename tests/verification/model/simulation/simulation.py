@@ -61,6 +61,7 @@ def simulate(
 
 class Simulation:
     node_class = Node
+    saga_count = SAGAS
 
     def __init__(self, world):
         self.world = world
@@ -74,7 +75,7 @@ class Simulation:
         world = self.world
         spawn = self.world.network.spawn
         supervisors = [spawn(self._keep_running(f"n{index}")) for index in range(NODES)]
-        clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(SAGAS)}
+        clients = {f"s{index}": spawn(self._client(f"s{index}")) for index in range(self.saga_count)}
         clients |= {f"k{index}": spawn(self._client(f"k{index}", has_locks=True)) for index in range(locking_sagas)}
         clients |= {f"f{index}": spawn(self._client(f"f{index}", is_function=True)) for index in range(functions)}
         try:

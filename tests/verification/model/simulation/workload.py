@@ -53,6 +53,10 @@ class Workload:
 
         self.function = self._store(resolve(_function_definition(sequential)))
         self.locking_function = self._store(resolve(_function_definition(_locking_definition("patient"))))
+        definitions = (sequential, parallel, _function_definition(sequential))
+        self.repaired = [self._store(resolve(_with_repair_timeout(each, TIMEOUT))) for each in definitions]
+        self.brief_repair = self._store(resolve(_with_repair_timeout(parallel, timedelta(seconds=5))))
+
         declared = self.catalog.plan(self.function).declared
         pivot, retriable = (self._added(RequestedSteps(StepRole.CALL, [step]), descriptors)[0] for step in steps[2:])
         self.listener = AddedStep(name=f"{CANCEL}-1", role=StepRole.SIGNAL, template=declared)
@@ -94,6 +98,14 @@ def _function_definition(declared):
         lock_timeout=declared.lock_timeout if declared.locks else None,
         steps=[launch, *signals],
     )
+
+
+def _with_repair_timeout(definition, timeout):
+    changed = SagaDefinition()
+    changed.CopyFrom(definition)
+    changed.name += f"-repaired-{timeout.seconds}"
+    changed.repair_timeout.FromTimedelta(timeout)
+    return changed
 
 
 def _locking_definition(name):

@@ -172,10 +172,10 @@ class World:
         self._sent.add((saga.id, intent.key, request.attempt, node_id))
         self.require(request.slot in node.slots, f"S13: {attempt} was sent without a slot")
         sent = (request.key, request.request)
-        first = self._requests.setdefault((saga.id, request.step, request.direction), sent)
+        first = self._requests.setdefault((saga.id, saga.key_name(request.step), request.direction), sent)
         self.require(sent == first, f"S2: {attempt} differs from the first attempt")
         self.require(not self.store.nodes[node_id].fenced, f"S7: fenced node {node_id} sent {attempt}")
-        if request.direction is Direction.COMPENSATION:
+        if request.direction is Direction.COMPENSATION and request.step not in saga.rewinding_steps:
             self.require(not saga.point_of_no_return_passed, f"S6: {attempt} is past the point of no return")
         if request.step == CHARGE:
             self.require(saga.id not in self.cancelled, f"S6: {attempt} charges after a cancellation")

@@ -44,7 +44,7 @@ def explore_function(scenario):
             if _may_be_needed(state, event, after):
                 sources[target].add(key)
 
-    can_end = _reaching(ended, sources)
+    can_end = reaching(ended, sources)
     stuck = [trace for key, trace in traces.items() if key not in can_end]
     broken = [_report("L1: the saga cannot end without a fault or an abort", trace) for trace in stuck[:1]]
     return Findings(len(traces), len(traces), decisions, broken)
@@ -60,7 +60,7 @@ def _may_be_needed(before, event, after):
     return after.faults_left == before.faults_left and label_of(event) != ABORT
 
 
-def _reaching(targets, sources):
+def reaching(targets, sources):
     reached = set(targets)
     queue = list(targets)
     while queue:
