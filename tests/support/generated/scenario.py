@@ -375,6 +375,7 @@ class Scenario:
         capacity: Limits the sagas in memory, by size in odd seeds and else by count.
         declares: Services use `Service.transaction`. Steps and effects declare `ignore_database_writes` and `send`.
         has_limits: Services declare a low `rate=` and `concurrency=`, and other calls are turned away at random.
+        trip_count: How many sagas of `retries` run in place of `sagas`. The seed draws them.
     """
 
     seed: int
@@ -384,6 +385,7 @@ class Scenario:
     retention_s: float | None = None
     declares: bool = False
     has_limits: bool = False
+    trip_count: int = 0
 
     @property
     def has_long_steps(self):

@@ -41,7 +41,7 @@ def has_functions(scenario):
 
 def _is_valid(scenario):
     """A step whose participant lacks its service, or a refused definition, would fail for a reason of its own."""
-    if has_functions(scenario):
+    if has_functions(scenario) or scenario.trip_count:
         return True
     if scenario.has_rework and not all(saga.rework and saga.steps[:1] == (BASE,) for saga in scenario.sagas):
         return False

@@ -23,6 +23,9 @@ files that the step wrote, and requires that no attempt overlaps a later one or 
 Two parcels run at all times too: see `webhooks.py`. Their events go to a key before, during and after the step that
 returns it. Each acknowledged event must be taken exactly once, or be listed for an operator if no saga claims its key.
 
+Four trips with a `repair_timeout` run at all times as well: see `retries.py`. Operators retry and rewind them at
+random, and send each request through two nodes at once. The audit reads the effects that their service has recorded.
+
 A kill sends SIGKILL to the node with the most unfinished sagas, and every other kill waits for one that runs a child. A
 pause sends SIGSTOP until another node has fenced the paused one. A failover shuts the primary down at once, and then
 promotes the standby.
@@ -41,6 +44,7 @@ The audit prints the first failing sagas, but does not shrink them. It counts:
 * `transfers`: how many found their locks `free`, `waited` for them, or `gave_up` after a timeout or an abort.
 * `restores`: how many `committed`, were `stopped` midway by a cancel, or `resumed` from a checkpoint.
 * `webhooks`: how many events were `kept` until their saga claimed the key, `stored` at once, or left `unclaimed`.
+* `retries`: how often a trip stopped, was rewound or got a new input, and how often a repair timeout `expired`.
 * `functions`: how many functions met each feature, children included. `silent_runs` lost a run to a fault.
 * `takeover`: the time from a kill until live nodes have claimed every saga that had a call in flight. The median should
   be within two leases.

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tests.support.generated.evidence import count_outcomes, untested_features
 from tests.support.generated.functions.actors import count_functions
+from tests.support.generated.retries.oracle import count_journeys
 from tests.support.postgres import NOT_TESTED, find_package
 from tests.support.processes import CHECKOUT
 from tests.verification.chaos.audit import KINDS, audit
@@ -76,6 +77,7 @@ def count_features(system, load, waits):
         "transfers": waits,
         "restores": count_restores(load.restores),
         "webhooks": count_webhooks(load.parcels.runs),
+        "retries": count_journeys(load.journeys.runs),
         "kinds": {"declared": len(sagas) - driven_count, "driven": driven_count, "function": len(load.functions)},
         "functions": count_functions(load.functions, load.application.database.rows()),
         "clients": {"async": len(sagas) - sync_count, "sync": sync_count},

@@ -1,4 +1,4 @@
-"""Judges a run with the oracle of the generated sagas, and checks the transfers, restores, parcels, ledger and nodes.
+"""Judges a run with the oracle of the generated sagas, and checks the other loads, the ledger and the nodes.
 
 `caught_after_undo` counts the functions that caught a failure after the coordinator had undone its effect.
 """
@@ -12,6 +12,7 @@ from tests.support.generated.oracle import judge
 from tests.support.generated.scenario import Incident, Scenario
 from tests.support.generated.shrink import describe
 from tests.verification.chaos.restores import audit_restores
+from tests.verification.chaos.retries import audit_journeys
 from tests.verification.chaos.transfers import audit_transfers
 from tests.verification.chaos.webhooks import audit_parcels, shown_events
 
@@ -35,6 +36,7 @@ async def audit(system, load):
     states = dict(await system.query("SELECT id, state FROM saga WHERE id <> ALL(%s)", list(load.transfers.runs)))
     findings += _audit_functions(load, states)
     findings += audit_restores(load.restores, states)
+    findings += audit_journeys(load.journeys, states)
     async with grpc.aio.insecure_channel(system.target.split(",")[0]) as channel:
         findings += audit_parcels(load.parcels.runs, await shown_events(OperatorServiceStub(channel)), states)
     told = {each.saga_id: each.summary.state for each in evidences.values() if each.summary is not None}
@@ -50,7 +52,7 @@ async def audit(system, load):
         if not node.running or "Traceback" in node.log_text():
             findings.append(("inconsistent", f"{name} has exited or logged a traceback"))
 
-    for database in (*load.databases.values(), load.application.database):
+    for database in (*load.databases.values(), load.application.database, load.journeys.agency.database):
         database.engine.dispose()  # The load has closed them once, and this audit has connected again.
     return findings
 

@@ -1,4 +1,4 @@
-"""Runs generated sagas, saga functions, transfers, restores and parcels through SDK clients at a steady rate."""
+"""Runs generated sagas, saga functions, transfers, restores, parcels and trips through SDK clients at a steady rate."""
 
 import asyncio
 import itertools
@@ -22,10 +22,11 @@ from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.waiting import eventually
 from tests.verification.chaos.families import FAMILIES
 from tests.verification.chaos.restores import Restores
+from tests.verification.chaos.retries import Journeys
 from tests.verification.chaos.threaded import Threaded
 from tests.verification.chaos.transfers import BANK, Bank, Transfers
 from tests.verification.chaos.webhooks import Parcels
-from tests.verification.chaos.worker import open_application
+from tests.verification.chaos.worker import open_agency, open_application
 
 CLIENTS = 6
 SAGAS_PER_SHAPE = 12
@@ -49,16 +50,26 @@ CLIENT_PATIENCE = timedelta(minutes=1)
 class Load:
     """Starts sagas, and keeps what their clients were told."""
 
-    def __init__(self, hosts, databases, transfers, restores, application, *, parcels):
+    def __init__(self, hosts, databases, transfers, restores, application, *, parcels, journeys):
         self.application = application
         self.functions = []
         self.transfers = transfers
         self.restores = restores
         self.parcels = parcels
+        self.journeys = journeys
         self._hosts = itertools.cycle(hosts)
         self.databases = databases
         self.evidences = []
         self.tasks = set()
+
+    @property
+    def steady_loads(self):
+        """The loads that start a saga whenever one of theirs ends."""
+        return self.restores, self.parcels, self.journeys
+
+    @property
+    def running_tasks(self):
+        return self.tasks.union(self.transfers.tasks, *(steady_load.tasks for steady_load in self.steady_loads))
 
     @property
     def started_count(self):
@@ -113,7 +124,8 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
     async with AsyncExitStack() as cleanup:
         databases = {name: Database(name, time.time, system.data / f"{name}.db") for name in PARTICIPANTS}
         application = open_application(system.data)
-        for database in (*databases.values(), application.database):
+        agency = open_agency(system.data)
+        for database in (*databases.values(), application.database, agency.database):
             cleanup.callback(database.engine.dispose)
         addresses = system.target.split(",")
         channels = [await cleanup.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses]
@@ -146,21 +158,23 @@ async def running_load(system, *, rate, seed=0, unavailable_timeout=None):
         hosts = [await new_host() for _ in range(CLIENTS)]
         restores = Restores(hosts[0].client, system.data / "restores", seed)
         parcels = Parcels([host.client for host in hosts], system.data / "parcels", seed)
-        load = Load(hosts, databases, transfers, restores, application, parcels=parcels)
+        journeys = Journeys(hosts, agency, seed)
+        load = Load(hosts, databases, transfers, restores, application, parcels=parcels, journeys=journeys)
 
-        restores.start()
-        parcels.start()
+        for steady_load in load.steady_loads:
+            steady_load.start()
+
         generating = asyncio.create_task(load.generate(rate, seed))
         try:
             yield load
             generating.cancel()
-            restores.finish()
-            parcels.finish()
+            for steady_load in load.steady_loads:
+                steady_load.finish()
             with suppress(TimeoutError):  # the audit reports what is unfinished
                 async with asyncio.timeout(FINISH_BOUND_S):
-                    while unfinished := load.tasks | transfers.tasks | restores.tasks | parcels.tasks:
+                    while unfinished := load.running_tasks:
                         await asyncio.wait(unfinished)
         finally:
-            for task in (tasks := [generating, *load.tasks, *transfers.tasks, *restores.tasks, *parcels.tasks]):
+            for task in (tasks := [generating, *load.running_tasks]):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

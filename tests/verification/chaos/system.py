@@ -12,7 +12,7 @@ from tests.support.generated.scenario import PARTICIPANTS
 from tests.support.ledger.servers import ask
 from tests.support.postgres import PostgresServer
 from tests.support.scenarios.processes import Process
-from tests.verification.chaos.worker import open_application
+from tests.verification.chaos.worker import open_agency, open_application
 
 BOUND_S = 60
 UNFINISHED = "state NOT IN ('COMMITTED', 'COMPENSATED')"
@@ -151,6 +151,7 @@ async def running_system(data, package, *, lease_s):
         await start(system.participants)
 
         open_application(data).database.engine.dispose()  # Otherwise the workers would race to create the file.
+        open_agency(data).database.engine.dispose()
         for name in ("worker1", "worker2"):
             arguments = [f"{__package__}.worker", system.target, "{port}", str(data)]
             system.workers.append(Process(arguments, {}, data / f"{name}.log"))

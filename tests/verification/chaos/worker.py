@@ -1,4 +1,4 @@
-"""Serves the generated saga functions, the restores and the parcels. The processes share a name and a database."""
+"""Serves the generated saga functions, restores, parcels and trips. The processes share a name and their data."""
 
 import asyncio
 import sys
@@ -8,6 +8,7 @@ from pathlib import Path
 from amends import ParticipantServer
 from tests.support.generated.functions.service import Application
 from tests.support.generated.participants import Database
+from tests.support.generated.retries.service import Agency
 from tests.support.restores.application import hosting
 from tests.verification.chaos.participant import Network
 from tests.verification.chaos.webhooks import carrier
@@ -19,10 +20,14 @@ def open_application(data):
     return Application(Database(WORKER, time.time, data / f"{WORKER}.db"))
 
 
+def open_agency(data):
+    return Agency(Database("agency", time.time, data / "agency.db"))
+
+
 async def serve(coordinators, port, data):
     application = open_application(Path(data))
     server = ParticipantServer(WORKER, coordinator=coordinators, port=int(port), interceptors=[Network(Path(data))])
-    for service in (*application.steps, application.worker, hosting, carrier):
+    for service in (*application.steps, application.worker, hosting, carrier, open_agency(Path(data)).service):
         server.add(service)
     await server.start()
     print(f"listening on {server.address}", flush=True)  # noqa: T201 - the parent waits for this line

@@ -19,7 +19,7 @@ seed in 40:
   the clients that drive them. The sagas must commit once the operator has followed docs/guides/backup-and-restore.md.
 
 Saga functions have scenarios and an oracle of their own: see `functions.py`. Long steps have both too: see
-`tests.support.generated.long_steps`.
+`tests.support.generated.long_steps`. So do sagas with a `repair_timeout`: see `tests.support.generated.retries`.
 
 `SyncSagaClient` runs its own event loop in real time, so only the chaos test draws it. Restores, rollouts, low limits,
 retention and clock steps run only here, with the in-memory ledger.

@@ -2,7 +2,7 @@
 
 Every third seed also compares a pair: one saga run whole, and with a run of its steps in a child saga.
 The same seeds run saga functions, and so does every seventh. Every fifth seed runs sagas with long steps too, and
-functions that undo what their long steps build on.
+functions that undo what their long steps build on. Every fourth seed runs sagas that operators retry.
 """
 # ruff: noqa: T201 - this is a command line program
 
@@ -21,10 +21,12 @@ from tests.support.generated.evidence import count_outcomes, untested_features
 from tests.support.generated.functions.draw import draw_function_scenario, draw_killed_scenario, draw_rare_scenario
 from tests.support.generated.locks import WAITER_COUNTS, count_waiters
 from tests.support.generated.long_steps.draw import draw_long_scenario, draw_rework_scenario
+from tests.support.generated.retries.oracle import count_journeys
 from tests.support.generated.shrink import decode, describe, encode, has_functions, shrink
 from tests.verification.generated.functions import simulate_functions
 from tests.verification.generated.nesting import compare
 from tests.verification.generated.pairs import draw_pair
+from tests.verification.generated.retries import draw_retry_scenario, simulate_retries
 from tests.verification.generated.rework import simulate_rework
 from tests.verification.generated.simulation import simulate
 
@@ -34,6 +36,7 @@ PAIR_EVERY = 3
 FUNCTIONS_EVERY = 3
 RARE_EVERY = 7
 LONG_EVERY = 5
+RETRIES_EVERY = 4
 KILLS_EVERY = 30
 """One seed in this many kills its function at every point, which costs several times as much."""
 LONG_COUNTS = ("sagas", "committed", "compensated", "unproven", "dead_letters")
@@ -53,6 +56,7 @@ def check(scenario, *, trace=False):
     """Return the scenario's violations, and the counts of its sagas and their outcomes."""
     run = simulate_functions if has_functions(scenario) else simulate
     run = simulate_rework if scenario.has_rework else run
+    run = simulate_retries if scenario.trip_count else run
     try:
         report = run(scenario, trace=trace)
     except Exception as error:
@@ -62,6 +66,8 @@ def check(scenario, *, trace=False):
         print(describe(scenario), report.trace, sep="\n")
     if has_functions(scenario):
         return report.violations, report.counts
+    if scenario.trip_count:
+        return report.violations, count_journeys(report.evidences)
     waiters = count_waiters(scenario, report.evidences)
     return report.violations, {"sagas": len(report.evidences), **count_outcomes(report.evidences), **waiters}
 
@@ -170,6 +176,14 @@ def report_long_steps(seeds, options):
     return counts, rules
 
 
+def report_retries(seeds, options):
+    """Run sagas that operators retry and print their counts. Return those, and the violations of each rule."""
+    seeds = [seed for seed in seeds if options.only_retries or seed % RETRIES_EVERY == 0]
+    totals, rules = add_up(run_seeds(draw_retry_scenario, seeds, options))
+    print_counts("retries", totals)
+    return totals, rules
+
+
 def print_counts(title, counts):
     print(f"{title}:", *(f"{name}={count}" for name, count in counts.items()))
 
@@ -194,6 +208,7 @@ def parse_options(arguments):
     parser.add_argument("--only-locks", action="store_true", help="run only the declared sagas with locks")
     parser.add_argument("--only-functions", action="store_true", help="run only saga functions, in every seed")
     parser.add_argument("--only-long-steps", action="store_true", help="run only sagas with long steps, in every seed")
+    parser.add_argument("--only-retries", action="store_true", help="run only sagas that are retried, in every seed")
     parser.add_argument("--replay-pair", type=int, metavar="SEED", help="run one pair, and show every call and write")
     options = parser.parse_args(arguments)
     if options.seeds < 1:
@@ -222,10 +237,14 @@ def main(arguments=None) -> int:
     pairs = in_workers(check_pair, [seed for seed in other_seeds if seed % PAIR_EVERY == 0], options.workers)
     if options.only_pairs:
         return int(bool(report_pairs(pairs)))
-    if options.only_functions or options.only_long_steps:
-        report = report_functions if options.only_functions else report_long_steps
-        counts, rules = report(other_seeds, options)
-        return report_verdict(counts["sagas"], rules)
+    for is_chosen, report in (
+        (options.only_functions, report_functions),
+        (options.only_long_steps, report_long_steps),
+        (options.only_retries, report_retries),
+    ):
+        if is_chosen:
+            counts, rules = report(other_seeds, options)
+            return report_verdict(counts["sagas"], rules)
 
     totals, rules = add_up(run_seeds(draw_scenario, seeds, options))
     saga_count = totals.pop("sagas", 0)
@@ -235,10 +254,12 @@ def main(arguments=None) -> int:
 
     functions, function_rules = report_functions(other_seeds, options)
     long_steps, long_rules = report_long_steps(other_seeds, options)
-    saga_count += functions["sagas"] + long_steps["sagas"]
-    rules += function_rules + long_rules
+    retries, retry_rules = report_retries(other_seeds, options)
+    saga_count += functions["sagas"] + long_steps["sagas"] + retries["sagas"]
+    rules += function_rules + long_rules + retry_rules
 
     lines = {"lock waiters": waiters, "outcomes": totals, "functions": functions, "long steps": long_steps}
+    lines["retries"] = retries
     untested = report_untested(lines, options)
     different = report_pairs(pairs)
     return report_verdict(saga_count, rules) or int(bool(different or untested))

@@ -23,8 +23,10 @@ from tests.support.generated.draw import draw_scenario
 from tests.support.generated.functions.service import Application
 from tests.support.generated.functions.syntax import Case, Program, Receive
 from tests.support.generated.long_steps.service import long_service_of
+from tests.support.generated.retries.service import Agency
 from tests.support.generated.scenario import Scenario
 from tests.verification.generated.functions import simulate_functions
+from tests.verification.generated.retries import draw_retry_scenario, simulate_retries
 from tests.verification.generated.simulation import simulate
 
 OWNERS = (
@@ -240,6 +242,12 @@ def test_generator_uses_every_public_option(used):
         "f0", Program((Receive("card", count=2, has_ids=True), Receive("ask", count=6, replies=True)))
     )
     assert simulate_functions(Scenario(0, (with_event_ids,))).violations == []
+
+    Agency(participants.Database("agency", now=None)).database.engine.dispose()
+    for seed in range(20):
+        if all(label in used for label in required if label.startswith("RetrySaga")):
+            break
+        simulate_retries(draw_retry_scenario(seed))
 
     for scenario in map(draw_scenario, range(3_000)):
         if required <= used:
