@@ -180,7 +180,7 @@ async def missed_ticks(follow, data, monkeypatch, **_):
         async with books_worker(own.node.address) as server:
             await server.announced()
             values = {"NAME": "reconcile", "FIRST": str(LAST_DAY), "LAST": str(LAST_DAY)}
-            await follow(own.terminal, f"{LAST_DAY} .* MISSED", f"{LAST_DAY} started", values=values)
+            await follow(own.terminal, f"{LAST_DAY} .* MISSED", "1 of 1 periods queued", values=values)
             await own.terminal.expect(gauge, r'schedule="reconcile".* 0\.0')
 
 
