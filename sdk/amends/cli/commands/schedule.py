@@ -176,7 +176,7 @@ def _rows(schedule: ScheduleStatus, *, period_count: int | None) -> list[list[st
     if schedule.cron:
         heading += f" ({cut(schedule.cron, 256)}, {cut(schedule.zone)})"
 
-    notes = ["next" if schedule.cron else ""]
+    notes = ["next" if schedule.HasField("next_tick_time") else ""]
     if schedule.hold.scope:
         notes = [f"paused by the hold on {hold.subject(schedule.hold)}: {cut(schedule.hold.reason)}"]
     elif not schedule.has_live_worker:

@@ -199,6 +199,7 @@ async def test_operator_finds_pauses_runs_and_deletes_the_schedule_of_one_custom
     await page.get_by_label("Key").fill(" acme ")
     await page.get_by_role("button", name="Find").click()
     await choose(page, "acme", "Run")
+    await expect(page.get_by_role("radio")).to_have_count(1)  # No period has run, so none can run again.
     await page.get_by_label(re.compile(r"Start digest-\S+-acme")).check()
     await confirm(page, "Run now")
     await reload_until(page, row(page, "acme").get_by_text("Committed"))

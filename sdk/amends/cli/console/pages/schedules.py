@@ -81,7 +81,13 @@ async def run(visit: Visit) -> Response:
 
     schedule = await _schedule(visit)
     requests = [_request(schedule), _request(schedule, again_id=visit.query["again_id"])]
-    (present, problem), (again, _) = [await _preview(visit, request) for request in requests]
+    present, problem = await _preview(visit, requests[0])
+    again, _ = await _preview(visit, requests[1])
+
+    # A period that has not run needs a backfill. Under a fresh id, a later backfill would run it a second time.
+    repeated = "".join(again.started_saga_ids).rpartition("-again-")[0]
+    if repeated and (await _preview(visit, _request(schedule, first=repeated, last=repeated)))[0].started_saga_ids:
+        again.Clear()
 
     async def apply(reason: str) -> str:
         # The form sends the id that it showed, so a tick since then cannot make it run another period.
@@ -91,7 +97,7 @@ async def run(visit: Visit) -> Response:
                 return _back(visit, queued=1)
         raise CommandError("Nothing was queued, because that period has a saga already, or a new period has begun.")
 
-    values = {"schedule": schedule, "present": present, "again": again, "problem": problem}
+    values = {"schedule": schedule, "present": present, "again": again, "repeated": repeated, "problem": problem}
     return await confirm(visit, "run_schedule", apply, back=_back(visit), **values)
 
 
