@@ -2,7 +2,7 @@
 
 import reprlib
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any
 from uuid import UUID
 
 from amends._client.arguments import build_request, invalid_argument
@@ -14,14 +14,14 @@ from amends.errors import DefinitionError
 from amends.v1.saga_service_pb2 import DeleteScheduleRequest, PutScheduleRequest
 
 
-def put_request(saga: object, key: object, schedule: object, metadata: Mapping[str, str] | None) -> PutScheduleRequest:
+def put_request(saga: Any, key: object, schedule: object, metadata: Mapping[str, str] | None) -> PutScheduleRequest:
     if not isinstance(schedule, Schedule) or schedule.for_each is not None:
         raise DefinitionError('one key needs a Schedule without for_each=, such as Schedule("0 8 * * *", zone="UTC")')
 
     name = _saga_name(saga)
     key_text = _key_text(key)
-    if isinstance(saga, SagaFunction):
-        _check_key(cast("SagaFunction[Any, Any]", saga), key)
+    if not isinstance(saga, str):
+        _check_key(saga, key)
     fields = timing_fields(schedule)
     return build_request(PutScheduleRequest, definition_name=name, key=key_text, metadata=metadata, **fields)
 

@@ -105,7 +105,7 @@ EXEMPT = {
         *(f"DiscardKeptSignal({field})" for field in ("kept_signal_id", "reason", "claimed_actor")),
     ),
     "they start or pause the periods of a schedule, which have their own simulation": (
-        "Service.saga(schedule)",
+        *("Service.saga(schedule)", "SagaClient.put_schedule", "SagaClient.delete_schedule"),
         *(f"{rpc}(scope=SCOPE_SCHEDULE)" for rpc in ("PlaceHold", "ReleaseHold")),
         *(f"RunSchedule({field})" for field in ("name", "first", "last", "again_id", "reason", "claimed_actor")),
         *(f"RunSchedule({field})" for field in ("key", "validate_only")),
