@@ -129,7 +129,7 @@ async def failed_compensation(follow, site, **_):
 
 @situation("AmendsSagaStopped")
 async def stopped_saga(follow, site, **_):
-    handle = await site.start("stopped", {"b/action": [NO]}, repair_timeout=HOUR)
+    handle = await site.start("stopped", {"b/action": [NO, Reply()]}, repair_timeout=HOUR)
     patterns = ("^stopped .* rolls back at", "stopped: rolls back at", "run again: b")
     await follow(site.terminal, *patterns, values={"ID": "stopped"})
     await handle.result()
