@@ -84,6 +84,7 @@ EXEMPT = {
     ),
     "they concern JSON payloads, which the differential test draws": (
         "Saga.__init__(built_by)",
+        "RetrySaga(input_built)",
         "Service.builds",
         "Service.saga(built_by)",
     ),
@@ -245,7 +246,11 @@ def test_generator_uses_every_public_option(used):
 
     Agency(participants.Database("agency", now=None)).database.engine.dispose()
     for seed in range(20):
-        if all(label in used for label in required if label.startswith("RetrySaga")):
+        if all(
+            label in used
+            for label in required
+            if label.startswith(("RetrySaga", "SagaClient.retry", "SagaHandle.retry"))
+        ):
             break
         simulate_retries(draw_retry_scenario(seed))
 

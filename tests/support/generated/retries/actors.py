@@ -6,12 +6,11 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 
-import grpc
-
-from amends._client.start_requests import saga_and_input, start_request
+from amends._client.retries import retry_request
 from amends.errors import (
     CoordinatorUnavailableError,
     PastPointOfNoReturnError,
+    RetryRefusedError,
     SagaNotRunningError,
     SignalNotExpectedError,
 )
@@ -113,54 +112,56 @@ class Journey:
     async def _repair(self, handle, saga):
         """Remove the flaw, and go on from the failed step or from an earlier one."""
         self._cure()
-        request = pb.RetrySagaRequest(redeliver_signals=True)
-        if self._random.random() < 0.3:
-            request.from_steps.append(self._begun_step(saga))
+        from_steps = [self._begun_step(saga)] if self._random.random() < 0.3 else []
 
         trip = self.trip
         has_met_flaw = any(letter.step == self.flawed_step for letter in saga.dead_letters)
         if getattr(trip, self.flawed_step).value == WRONG and has_met_flaw:
-            request.from_steps.append(self.flawed_step)
+            from_steps.append(self.flawed_step)
             trip = replace(trip, **{self.flawed_step: Item("corrected")})
-        await self._retry(handle, request, trip)
+        await self._retry(handle, trip, from_steps=from_steps, redeliver=True)
 
     async def _rewind(self, handle, saga):
         """Retry a saga in any state, also from its pivot. The coordinator must refuse what is not safe."""
         step = self._begun_step(saga)
-        request = pb.RetrySagaRequest(
-            from_steps=[step] if self._random.random() < 0.8 else [],
-            redeliver_signals=self._random.random() < 0.7,
-            forced=self._random.random() < 0.5,
-            restart_timeout=self._random.random() < 0.5,
-            failed_calls_only=self._random.random() < 0.5,
-        )
+        options = {
+            "from_steps": [step] if self._random.random() < 0.8 else [],
+            "redeliver": self._random.random() < 0.7,
+            "forced": self._random.random() < 0.5,
+            "restart_timeout": self._random.random() < 0.5,
+        }
 
         trip = self.trip
-        if request.from_steps and step in BOOKINGS and self._random.random() < 0.5:
+        if options["from_steps"] and step in BOOKINGS and self._random.random() < 0.5:
             trip = replace(trip, **{step: replace(getattr(trip, step), value=f"changed-{self._whims_left}")})
-        await self._retry(handle, request, trip)
+        await self._retry(handle, trip, **options)
 
     def _begun_step(self, saga):
         begun = [step for step in STEPS if any(intent.step == step for intent in saga.intents)]
         return self._random.choice(begun or STEPS[:1])
 
-    async def _retry(self, handle, request, trip):
+    async def _retry(self, handle, trip, **options):
         """Make a dry run. Then send one request through two nodes at once, and once more for what it has done."""
-        request.MergeFrom(pb.RetrySagaRequest(saga_id=self.saga_id, **AUDIT))
-        if trip != self.trip:
-            request.input.CopyFrom(self._packed(trip))
-        dry_run = pb.RetrySagaRequest(validate_only=True)
-        dry_run.MergeFrom(request)
-        await self._host.command("RetrySaga", dry_run)
+        reason = AUDIT["reason"]
+        options["corrected"] = None if trip == self.trip else self._saga(trip)
+        await self._host.command("RetrySaga", retry_request(self.saga_id, reason, validate_only=True, **options))
 
-        request.request_id = f"{self._random.getrandbits(64):x}"
-        replies = await asyncio.gather(*(self._host.command("RetrySaga", request) for _ in range(2)))
-        if all(isinstance(reply, grpc.aio.AioRpcError) for reply in replies):
+        options |= {"request_id": f"{self._random.getrandbits(64):x}", "validate_only": False}
+        request = retry_request(self.saga_id, reason, **options)
+        request.claimed_actor = AUDIT["claimed_actor"]
+        request.failed_calls_only = self._random.random() < 0.5
+
+        async def send_by_handle():
+            with suppress(RetryRefusedError, SagaNotRunningError):
+                return await _until_answered(handle.retry, reason, **options)
+
+        replies = await asyncio.gather(self._host.command("RetrySaga", request), send_by_handle())
+        if not any(isinstance(reply, pb.RetrySagaResponse) for reply in replies):
             self.counts["refusals"] += 1
             return
 
-        response = await self._host.command("RetrySaga", request)
-        assert getattr(response, "already_applied", False), f"the repeat of a retry has got {response}"
+        response = await _until_answered(self._host.client.retry, self.saga_id, reason, **options)
+        assert response.already_applied, f"the repeat of a retry has got {response}"
 
         self.counts["new_inputs"] += trip != self.trip
         self.counts["rewinds"] += bool(response.undone_steps)
@@ -168,10 +169,6 @@ class Journey:
         self.trip = trip
         if response.undone_steps and self._aborts:
             self._abort_soon(handle, is_undoing=True)
-
-    def _packed(self, trip):
-        saga, value = saga_and_input(self._saga, trip)
-        return start_request(saga, value, self.saga_id, None, None).input
 
 
 async def _until_answered(send, *arguments, **options):
