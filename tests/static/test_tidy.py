@@ -64,6 +64,7 @@ ON_VIRTUAL_TIME = (
     "tests/verification/differential/",
     "tests/verification/planted/",
     "tests/sdk/functions/shop.py",
+    "tests/coordinator/schedules/office.py",
     "tests/sdk/functions/savepoints/stage.py",
     "tests/system/examples/billing/harness.py",
     "tests/verification/plain_asyncio/",

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from amends.v1.saga_pb2 import Saga
-from amends_coordinator.engine.schedules import scheduler
+from amends_coordinator.engine.schedules import rules, scheduler
 from tests.coordinator.schedules.office import DAY, HOUR, office
 from tests.support.virtual_time import on_virtual_time
 
@@ -133,3 +133,25 @@ async def test_each_key_is_its_own_fairness_key():
 
         sagas = [await books.rehearsal.client.get(f"{FIRST}-{key}") for key in books.keys]
         assert [saga.labels["amends.fairness_key"] for saga in sagas] == books.keys
+
+
+@pytest.mark.slow
+@within_a_week
+async def test_each_of_very_many_keys_gets_its_period(monkeypatch):
+    """The keys' sagas are only counted, because running them would take minutes."""
+    keys = [f"tenant-{number}" for number in range(20_001)]
+    started = []
+    start = scheduler.Scheduler._start
+
+    async def count_start(self, row, period, definition):
+        if row.key is None:
+            return await start(self, row, period, definition)
+        started.append(row.key)
+        return rules.closed(row, period)
+
+    monkeypatch.setattr(scheduler.Scheduler, "_start", count_start)
+    async with office(keys=keys) as books:
+        await books.until(1.5)
+
+        assert sorted(started) == sorted(keys)
+        assert (await books.status()).recent_periods[0].key_count == len(keys)
