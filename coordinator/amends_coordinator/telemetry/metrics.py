@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from opentelemetry.metrics import CallbackOptions, Meter, Observation
 
 from amends_coordinator.core.client_driven import IDLE_TIMEOUT
-from amends_coordinator.core.decide import TIMED_OUT
 from amends_coordinator.core.explanations.given_up import FAULTS, FUNCTION_GAVE_UP_CODE
 from amends_coordinator.core.functions.signals import untaken_signals
 from amends_coordinator.core.locks import LOCK_TIMED_OUT
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import BENIGN_OUTCOMES, Attempt, Intent, Saga
 from amends_coordinator.core.model.states import DeadLetterReason, Direction, Outcome, SagaState
+from amends_coordinator.core.repairs import TIMED_OUT
 from amends_coordinator.ports.clock import Clock
 from amends_coordinator.ports.ledger import Measures
 from amends_coordinator.ports.ledger.function_failures import FailingSaga
