@@ -4,6 +4,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from operator import itemgetter
 
+from msgspec.structs import replace
+
 from amends_coordinator.core.index.outages import OutageIndex
 from amends_coordinator.core.index.progress import SagaIndex
 from amends_coordinator.core.index.rollback import RollbackIndex
@@ -89,6 +91,13 @@ class SagaView:
             self._index = self.index.copy()
             self.rollback.outages = outages
         return outages
+
+    def indexed_saga(self) -> Saga:
+        """Return the saga with its indexes, so that several decisions about this one version need not build them."""
+        if self.saga.failure is not None:
+            _ = self.rollback
+        intents = self._stored.updated({}, self.index, {})
+        return replace(self.saga, intents=intents, dead_letters=self.dead_letters)
 
     def _row(self, key: IntentKey) -> Intent:
         return self._changed.get(key) or self._stored.by_key[key]
