@@ -46,7 +46,7 @@ def test_invariants_hold_under_every_fault(capsys):
     assert {"definite_refusal", "final_refusal", "undecided_refusal"} <= kinds
     assert {"retry", "rewind", "refused_retry", "abort_in_undo", "crash_in_undo", "repair_timeout"} <= kinds
     assert {"kept_signal", "keyed_signal", "key_in_use", "redirect"} <= kinds
-    assert {"deployment", "old_replica", "period_started", "period_missed"} <= kinds
+    assert {"deployment", "old_replica", "revert", "restore", "period_started", "period_missed"} <= kinds
 
 
 @pytest.mark.sampled(1)

@@ -134,12 +134,21 @@ class ScheduledWorld(World):
         self.record("period_started", saga.id)
         minute = _minute_of(saga.id)
         period = self._period_of(minute)
-        self.require(period not in self._started, f"S9: {saga.id} repeats the period of {self._started.get(period)}")
+        earlier_id = self._started.get(period)
+        if earlier_id and not self._was_moved_before_the_restore(earlier_id, minute):
+            self.require(False, f"S9: {saga.id} repeats the period of {earlier_id}")
         self._started[period] = saga.id
 
         self.require(saga.created_time >= minute * 60e6, f"S9: {saga.id} has started early")
         timeouts_us = {release.timeout.total_seconds() * 1e6 for release in self.live_releases()}
         self.require(saga.plan.timeout_us in timeouts_us, f"S9: {saga.id} runs code that no live worker has")
+
+    def _was_moved_before_the_restore(self, earlier_id, minute):
+        """The backup has a tick at 14:00, a lost deployment ran it at 02:00, and the ledger is restored at 09:00.
+
+        Nothing in the ledger says that the period has run, so the restore guide leaves this case to the operator.
+        """
+        return earlier_id not in self._known_ids and _minute_of(earlier_id) * 60 <= self._held_s < minute * 60
 
     def check_periods(self, *, catches_up):
         """Call this after the last deployment, which removes the schedule."""
