@@ -43,7 +43,8 @@ class Office:
 
         @books.step(read_only=True)
         async def tenants() -> list[str]:
-            event = f"list+{int(current_step().saga_id.partition('T')[2][:2])}"
+            hour = current_step().saga_id.partition("T")[2][:2]  # A daily id has none.
+            event = f"list+{int(hour or 0)}"
             await asyncio.sleep(self.durations.get(event, timedelta()).total_seconds())
             if event in self.failing:
                 raise Rejected("the directory is down")

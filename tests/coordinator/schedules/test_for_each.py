@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from amends.v1 import operator_service_pb2 as pb
 from amends.v1.saga_pb2 import Saga
 from amends_coordinator.engine.schedules import rules, scheduler
 from tests.coordinator.schedules.office import DAY, HOUR, office
@@ -103,6 +104,87 @@ async def test_own_schedule_replaces_for_each_until_it_is_deleted():
         await books.rehearsal.client.delete_schedule(books.settle, "acme")
         await books.until(2.5)
         assert books.told("acme") == "+2 -2"
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@within_a_week
+async def test_key_that_ran_earlier_on_its_own_schedule_is_no_part_of_the_night(is_deleted):
+    async with office("0 5 * * *", keys=["acme", "bolt"]) as books:
+        await books.put("acme", "0 1 * * *")
+        await books.until(2)
+        if is_deleted:
+            await books.rehearsal.client.delete_schedule(books.settle, "acme")
+        await books.until(6)
+
+        (period,) = (await books.status()).recent_periods
+        assert books.events == ["acme+1", "acme-1", "bolt+5", "bolt-5"]
+        assert (period.state, period.key_count, period.missed) == (Saga.STATE_COMMITTED, 1, False)
+
+
+@within_a_week
+async def test_backfill_hides_no_failure_after_another_key_has_got_its_own_schedule():
+    async with office(keys=["acme", "broken"]) as books:
+        books.failing.add("broken+1")
+        await books.until(1.5)
+        await books.put("acme", "0 8 * * *")
+        await books.run(first=FIRST, last=FIRST)
+        await books.until(1.9)
+
+        (period,) = (await books.status()).recent_periods
+        assert (period.key_count, period.committed_count, period.failed_count) == (2, 1, 1)
+
+
+@pytest.mark.invariant("S9")
+@pytest.mark.parametrize(
+    ("listed", "own", "hours"),
+    [
+        ("0 20 * * *", "0 8 * * *", "+20 +8 +8"),
+        ("0 8 * * *", "0 20 * * *", "+8 +8 +20"),
+        ("0 8 * * *", "0 8 * * *", "+8 +8 +8"),
+        ("0 8,20 * * *", "0 13,21 * * *", "+8 +20 +8 +21 +13 +21"),
+    ],
+)
+@within_a_week
+async def test_key_that_chooses_its_own_time_at_noon_keeps_its_place_among_the_ticks(listed, own, hours):
+    async with office(listed, keys=["acme"]) as books:
+        await books.until(36)
+        await books.put("acme", own)
+        await books.until(72)
+
+        assert [event for event in books.told("acme").split() if "+" in event] == hours.split()
+
+
+@pytest.mark.invariant("L1")
+@pytest.mark.parametrize("monthly", ["0 1 1 * *", "0 1 3 * *"])
+@within_a_week
+async def test_month_of_a_key_with_two_digits_does_not_take_the_id_of_a_day(monthly):
+    """January of the key 02 and the listing of 2 January would both be `settle-2100-01-02`."""
+    async with office("0 5 * * *", keys=["acme"]) as books:
+        await books.put("02", monthly)
+        await books.until(72)
+
+        assert books.events.count("acme+5") == 3
+        assert books.events.count("02+1") == 1
+
+
+@pytest.mark.invariant("L1")
+@within_a_week
+async def test_backfill_starts_the_keys_of_an_aborted_listing_after_its_rerun():
+    hold = {"scope": "SCOPE_DEFINITION", "target": "settle_tick"}
+    period_id = "settle-2100-01-01T00Z"
+    async with office(keys=["acme"]) as books:
+        await books.operator.PlaceHold(pb.PlaceHoldRequest(**hold, reason="audit"))
+        await books.run(first=period_id, last=period_id)
+        await books.rehearsal.client.abort_all(labels={"amends.schedule": "settle"}, reason="a mistake")
+        await books.operator.ReleaseHold(pb.ReleaseHoldRequest(**hold))
+        await books.until(0.2)
+        assert (await books.status()).recent_periods[0].state == Saga.STATE_COMPENSATED
+
+        await books.operator.RerunSaga(pb.RerunSagaRequest(saga_id=period_id, reason="wanted after all"))
+        await books.run(first=period_id, last=period_id)
+        await books.until(0.5)
+        assert books.told("acme") == "+0 -0"
+        assert (await books.status()).recent_periods[0].state == Saga.STATE_COMMITTED
 
 
 @within_a_week

@@ -150,6 +150,18 @@ async def test_each_again_id_runs_the_period_once_more(keys):
         assert await operator.days() == [1] * (6 if keys else 3)
 
 
+@pytest.mark.invariant("S9")
+@pytest.mark.parametrize("keys", [None, ["acme"]])
+@within_a_week
+async def test_period_without_a_saga_cannot_run_again(keys):
+    """It would still lack its saga, so a backfill would run it a second time."""
+    async with deployed(keys=keys) as operator:
+        refusal = await refused(operator.run(again_id="a"))
+
+        assert "report-2100-06-01 has not run yet" in refusal.message
+        assert await operator.days() == []
+
+
 @within_a_week
 async def test_backfill_starts_the_past_local_days_without_a_saga_and_is_audited():
     async with deployed() as operator:

@@ -1,6 +1,7 @@
 """Lists, pauses, runs, backfills and deletes the schedules of saga functions and of their keys."""
 
 from secrets import token_hex
+from typing import Any
 from urllib.parse import urlencode
 from uuid import uuid4
 
@@ -83,11 +84,7 @@ async def run(visit: Visit) -> Response:
     requests = [_request(schedule), _request(schedule, again_id=visit.query["again_id"])]
     present, problem = await _preview(visit, requests[0])
     again, _ = await _preview(visit, requests[1])
-
-    # A period that has not run needs a backfill. Under a fresh id, a later backfill would run it a second time.
     repeated = "".join(again.started_saga_ids).rpartition("-again-")[0]
-    if repeated and (await _preview(visit, _request(schedule, first=repeated, last=repeated)))[0].started_saga_ids:
-        again.Clear()
 
     async def apply(reason: str) -> str:
         # The form sends the id that it showed, so a tick since then cannot make it run another period.
@@ -146,10 +143,8 @@ def _back(visit: Visit, **others: int) -> str:
     return f"/schedules?{urlencode(query | others)}".rstrip("?")
 
 
-def _request(schedule: ScheduleStatus, again_id: str = "", first: str = "", last: str = "") -> RunScheduleRequest:
-    return RunScheduleRequest(
-        name=schedule.name, key=key_of(schedule), claimed_actor=ACTOR, again_id=again_id, first=first, last=last
-    )
+def _request(schedule: ScheduleStatus, **fields: Any) -> RunScheduleRequest:
+    return RunScheduleRequest(name=schedule.name, key=key_of(schedule), claimed_actor=ACTOR, **fields)
 
 
 async def _preview(visit: Visit, request: RunScheduleRequest) -> tuple[RunScheduleResponse, str]:
