@@ -31,7 +31,7 @@ class Office:
         self.durations = {}
         self.failing = set()
 
-    def service(self, cron, options):
+    def service(self, cron, options, repair_timeout=None):
         books = Service("office.Books", barrier=False)
 
         @books.step
@@ -63,7 +63,7 @@ class Office:
                 await work(saga, "", tick)
         else:
 
-            @books.saga(timeout=30 * DAY, schedule=schedule)
+            @books.saga(timeout=30 * DAY, schedule=schedule, repair_timeout=repair_timeout)
             async def settle(saga: RunningSaga, tenant: str, tick: datetime) -> None:
                 await work(saga, tenant, tick)
 
@@ -108,10 +108,10 @@ class Office:
 
 
 @asynccontextmanager
-async def office(cron=HOURLY, *, keys=None, settings=None, **options):
+async def office(cron=HOURLY, *, keys=None, settings=None, repair_timeout=None, **options):
     """Run the application. Without `cron` its function takes a key, and with `keys` it has `for_each`."""
     opened = Office(keys)
-    services = {"books": [opened.service(cron, options)]}
+    services = {"books": [opened.service(cron, options, repair_timeout)]}
     async with Rehearsal(services, schedules=True, allow_failed_runs=True, settings=settings) as rehearsal:
         opened.attach(rehearsal)
         yield opened

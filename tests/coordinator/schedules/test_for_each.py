@@ -52,6 +52,22 @@ async def test_period_has_the_worst_state_of_its_keys(keys, state, counts):
 
 
 @within_a_week
+async def test_stopped_key_counts_as_failed_and_holds_its_next_period_until_it_is_retried():
+    async with office(keys=["acme", "broken"], overlap=False, repair_timeout=DAY) as books:
+        books.failing.add("broken+1")
+        await books.until(2.5)
+        stopped = (await books.status()).recent_periods[1]
+        assert (stopped.key_count, stopped.committed_count, stopped.failed_count) == (2, 1, 1)
+        assert books.told("broken") == ""
+
+        books.failing.clear()
+        await books.rehearsal.retry_saga(f"{FIRST}-broken")
+        await books.until(2.9)
+        assert books.told("broken") == "+1 -1 +2 -2"
+        assert [period.state for period in (await books.status()).recent_periods] == 2 * [Saga.STATE_COMMITTED]
+
+
+@within_a_week
 async def test_purged_period_is_left_out_instead_of_missed():
     async with office("0 1,2 1 * *", keys=["acme"], settings={"retention_s": 86_400}) as books:
         await books.until(25.9)
@@ -72,6 +88,18 @@ async def test_failing_listing_delays_no_later_tick_and_runs_its_keys_after_the_
             await books.rehearsal.retry(letter.dead_letter_id)
         await books.until(2.9)
         assert books.told("acme") == "+2 -2 +1 -1"
+
+
+@within_a_week
+async def test_key_that_was_run_by_hand_does_not_hide_a_failing_listing():
+    async with office(keys=["acme", "bolt"]) as books:
+        books.failing.add("list+2")
+        await books.until(2.5)
+        await books.run(key="acme")
+        await books.until(2.9)
+
+        assert books.told("acme") == "+1 -1 +2 -2"
+        assert (await books.status()).recent_periods[0].state == Saga.STATE_RUNNING
 
 
 @within_a_week

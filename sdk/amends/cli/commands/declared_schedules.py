@@ -7,6 +7,7 @@ from typing import TypedDict
 
 from amends._protocol.schedules import Cron
 from amends._steps.services import ServedService, saga_functions_of
+from amends.v1.schedule_options_pb2 import ScheduleOptions
 
 TICK_COUNT = 3
 """Enough to show the distance between ticks, which is what a wrong expression changes."""
@@ -24,15 +25,10 @@ class DeclaredSchedule(TypedDict):
 def declared_schedules(services: Iterable[ServedService]) -> list[DeclaredSchedule]:
     """Return the schedules by name. Raises `DefinitionError` if two services use a schedule's name."""
     owners = {function.launch.service for function in saga_functions_of(services)}
-    crons = {name: Cron(name, each.cron, each.zone) for owner in owners for name, each in owner.schedules.items()}
+    by_name = {name: options for owner in owners for name, options in owner.schedules.items()}
     return [
-        {
-            "name": name,
-            "cron": cron.expression,
-            "zone": cron.zone,
-            "next_ticks": [tick.isoformat(timespec="minutes") for tick in _next_ticks(cron)],
-        }
-        for name, cron in sorted(crons.items())
+        {"name": name, "cron": options.cron, "zone": options.zone, "next_ticks": list(_next_ticks(options))}
+        for name, options in sorted(by_name.items())
     ]
 
 
@@ -41,9 +37,10 @@ def schedule_line(schedule: DeclaredSchedule) -> str:
     return f"schedule {schedule['name']} ({schedule['cron']}, {schedule['zone']}) next ticks on {ticks}"
 
 
-def _next_ticks(cron: Cron) -> Iterator[datetime]:
+def _next_ticks(options: ScheduleOptions) -> Iterator[str]:
+    cron = Cron(options.name, options.cron, options.zone)
     after_s = time.time()
     for _ in range(TICK_COUNT):
         if period := cron.next_period(after_s):
             after_s = period.due_s
-            yield period.tick
+            yield period.tick.isoformat(timespec="minutes")

@@ -120,5 +120,5 @@ async def test_sagas_of_keys_are_counted_by_period_and_state(ledger):
         await ledger.start(new(replace(saga(saga_id), labels={TICK_LABEL: period_id})))
 
     counts = await ledger.count_key_sagas(DEFINITION.name, ["day-1", "day-2"])
-    assert counts == {("day-1", SagaState.RUNNING): 2, ("day-2", SagaState.RUNNING): 1}
+    assert counts == {("day-1", SagaState.RUNNING, False): 2, ("day-2", SagaState.RUNNING, False): 1}
     assert not await ledger.count_key_sagas("other", ["day-1"])
