@@ -6,7 +6,7 @@ without a correction the saga rolls back weeks later, so it has a dead letter me
 
 from amends_coordinator.core import guards, session_rules
 from amends_coordinator.core.draft import Draft
-from amends_coordinator.core.functions.launches import action_named, is_suspended, state_of
+from amends_coordinator.core.launches import action_named, is_suspended, state_of
 from amends_coordinator.core.model.growing_saga import StepRole, signal_of
 from amends_coordinator.core.model.saga import Intent
 from amends_coordinator.core.model.states import DeadLetterReason

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from amends_coordinator.core import guards
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.explanations.assumptions import Assumption
-from amends_coordinator.core.functions.launches import action_named, change_state, state_of
+from amends_coordinator.core.launches import action_named, change_state, state_of
 from amends_coordinator.core.model.answer import AttemptResult
 from amends_coordinator.core.model.growing_saga import WITHDRAWN
 from amends_coordinator.core.model.ids import Instant, StepName

@@ -11,7 +11,7 @@ the commit wait for it. A rollback that begins meanwhile finds the compensation 
 from amends_coordinator.core import guards
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.explanations.assumptions import assumptions_of_undo
-from amends_coordinator.core.functions.launches import change_state, state_of
+from amends_coordinator.core.launches import change_state, state_of
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import StepPlan
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.index.source import SagaRows
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import SignalPlan, StepPlan, UndoOnlyPlan
 from amends_coordinator.core.model.saga import Intent, Saga
+from amends_coordinator.core.model.saga_rows import SagaRows
 from amends_coordinator.core.model.states import ACTION, Direction, IntentState, OnUnknown, StepKind
 
 _IRREVERSIBLE = frozenset({StepKind.PIVOT, StepKind.RETRIABLE})

@@ -3,11 +3,11 @@
 from typing import NamedTuple
 
 from amends_coordinator.core import guards
-from amends_coordinator.core.index.source import SagaRows
 from amends_coordinator.core.index.timelines import Timelines
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.plan import Plan, StepPlan
 from amends_coordinator.core.model.saga import Intent
+from amends_coordinator.core.model.saga_rows import SagaRows
 from amends_coordinator.core.model.states import ACTION, PENDING, DeadLetterReason, Direction, IntentState, Outcome
 from amends_coordinator.core.model.step_sets import StepSet, without
 from amends_coordinator.core.retries.budget import stalled, unanswered

@@ -47,7 +47,7 @@ class FailingSaga(NamedTuple):
 
 
 def failure_of(attempts: Sequence[Attempt], refusals: int, last_error: str) -> FunctionFailure | None:
-    """Read these fields of an open launch. See `core.functions.launches.fail_run`."""
+    """Read these fields of an open launch. See `core.launches.fail_run`."""
     ended = [attempt for attempt in attempts if attempt.outcome is not None]
     if ended and ended[-1].reason.startswith(CODE_MISMATCH):
         return FunctionFailure(NOT_SERVED, 0, last_error, ended[-1].start_time)

@@ -1,4 +1,4 @@
-"""What an index reads while it is updated."""
+"""What an index or a guard reads from a saga, also while a decision changes it."""
 
 from typing import Protocol
 
@@ -11,8 +11,13 @@ from amends_coordinator.core.model.states import Direction
 class SagaRows(Protocol):
     """The current plan and rows of a saga."""
 
-    plan: Plan
-    saga: Saga
-    dead_letters: IndexedDeadLetters
+    @property
+    def plan(self) -> Plan: ...
+
+    @property
+    def saga(self) -> Saga: ...
+
+    @property
+    def dead_letters(self) -> IndexedDeadLetters: ...
 
     def intent(self, step: StepName, direction: Direction) -> Intent | None: ...
