@@ -4,7 +4,7 @@ import pytest
 
 from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.decide import decide
-from amends_coordinator.core.model.commands import RunNow
+from amends_coordinator.core.model.commands import RetrySaga
 from amends_coordinator.core.model.events import Adopted, AttemptEnded, Event, ExecutorFailed, Started, Woken
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import Saga
@@ -63,7 +63,7 @@ def test_state_change_is_progress() -> None:
 
 def test_operator_command_is_progress() -> None:
     saga = after(begun(), ended(RESERVE, 1, "UNAVAILABLE", 2))
-    assert progress_s(decide_command(saga, RunNow(at=at(6))).saga) == 6
+    assert progress_s(decide_command(saga, RetrySaga(at=at(6))).saga) == 6
     aborted = accept_abort(saga, abort_failure("enough", at(7).now))
     assert aborted is not None
     assert progress_s(aborted) == 7

@@ -168,7 +168,6 @@ async def test_unknown_saga_or_dead_letter_writes_nothing() -> None:
     async with running_engine(MemoryLedger()) as node:
         verbs = node.engine.commands
         assert await verbs.abort(SAGA, ADA) is None
-        assert await verbs.run_now(SAGA, ADA) is None
         assert await verbs.terminate(SAGA, ADA) is None
         with pytest.raises(CommandRefusedError) as caught:
             await verbs.retry(DeadLetterId("s/a/action/1"), ADA, forced=False)

@@ -18,11 +18,13 @@ pytestmark = pytest.mark.unit
 ACTOR = Actor(actor="test", claimed_actor="", reason="a test")
 ONCE = Retry(maximum_refusal_count=1)
 COMMANDS = {
-    "abort": lambda commands, _: commands.abort("s", ACTOR),
-    "run_now": lambda commands, _: commands.run_now("s", ACTOR),
-    "terminate": lambda commands, _: commands.terminate("s", ACTOR),
-    "retry": lambda commands, letter: commands.retry(letter, ACTOR, forced=False),
-    "resolve": lambda commands, letter: commands.resolve(letter, ACTOR, resolution=Resolution.HAPPENED, response=b""),
+    "abort": lambda node, _: node.engine.commands.abort("s", ACTOR),
+    "run_now": lambda node, _: node.retry_now("s"),
+    "terminate": lambda node, _: node.engine.commands.terminate("s", ACTOR),
+    "retry": lambda node, letter: node.engine.commands.retry(letter, ACTOR, forced=False),
+    "resolve": lambda node, letter: node.engine.commands.resolve(
+        letter, ACTOR, resolution=Resolution.HAPPENED, response=b""
+    ),
 }
 
 
@@ -57,7 +59,7 @@ async def only_a_succeeds(request):
 
 async def assert_reads_see(node, command):
     letters = (await node.ledger.load("s")).saga.dead_letters
-    written = await COMMANDS[command](node.engine.commands, letters and letters[0].id)
+    written = await COMMANDS[command](node, letters and letters[0].id)
     assert (await node.engine.wait("s", timeout_s=0)).version >= written.version
     async with aclosing(node.engine.watch("s", known_version=0)) as changes:
         assert (await anext(changes)).version >= written.version
@@ -77,7 +79,7 @@ async def test_command_right_after_run_now(command):
         await start(node, steps("a", "b", undo_retry=ONCE))
         assert (await node.end("s")).saga.state is SagaState.COMPENSATION_FAILED
         node.ledger.lagging = True
-        await node.engine.commands.run_now("s", ACTOR)
+        await node.retry_now("s")
         await eventually(lambda: node.ledger.blocked, what="an executor holds the failed saga")
         await assert_reads_see(node, command)
 

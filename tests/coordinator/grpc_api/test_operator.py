@@ -74,7 +74,7 @@ async def test_audit_records_peer_and_claimed_actor(served: Served) -> None:
     answer = await served.operator.ListAuditEntries(pb.ListAuditEntriesRequest(saga_id="s-1"))
     assert {(entry.verb, entry.claimed_actor) for entry in answer.audit_entries} == {
         ("RetryDeadLetter", "ada"),
-        ("RunSagaNow", "bob"),
+        ("RetrySaga", "bob"),
         ("AbortSaga", ""),
     }
     assert all(entry.actor.startswith("unauthenticated:ipv4:127.0.0.1:") for entry in answer.audit_entries)

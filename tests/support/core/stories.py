@@ -45,7 +45,7 @@ from amends_coordinator.core.model.commands import (
     RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
-    RunNow,
+    RetrySaga,
     Terminate,
 )
 from amends_coordinator.core.model.decision import Decision
@@ -139,7 +139,7 @@ def _abort(saga: Saga, now_s: float) -> tuple[Saga, list[str]]:
 
 def _command(saga: Saga, text: str, now_s: float) -> Command | None:
     if text in ("run now", "run now failed calls"):
-        return RunNow(at=at(now_s), failed_calls_only=text != "run now")
+        return RetrySaga(at=at(now_s), failed_calls_only=text != "run now")
     if text == "terminate":
         return Terminate(at=at(now_s), reason="enough")
     if " report " in text:

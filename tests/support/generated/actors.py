@@ -284,8 +284,8 @@ async def send_command(host, evidence, command):
             evidence.accepted.add("terminate")  # first, because the refused repetition of a lost reply proves nothing
             await host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, **AUDIT))
         case "run_now":
-            request = pb.RunSagaNowRequest(saga_id=saga_id, failed_calls_only=command.failed_calls_only, **AUDIT)
-            await host.command("RunSagaNow", request)
+            request = pb.RetrySagaRequest(saga_id=saga_id, failed_calls_only=command.failed_calls_only, **AUDIT)
+            await host.command("RetrySaga", request)
         case "hold":
             definition = f"client:{saga.name}" if saga.runs else saga.name
             await host.hold(pb.Hold.SCOPE_DEFINITION, definition, command.duration_s)

@@ -310,7 +310,7 @@ class PairSimulation(Simulation):
             if kind == "terminate":
                 await host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, **AUDIT))
             else:
-                await host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, **AUDIT))
+                await host.command("RetrySaga", pb.RetrySagaRequest(saga_id=saga_id, **AUDIT))
         if kind == "terminate" and self._retrying is None:
             self._retrying = self._rehearsal.later(self._retry_terminated(host))
         return None

@@ -1,4 +1,4 @@
-"""Transcripts of operator retries, lookups before a resolution, and RunSagaNow."""
+"""Transcripts of operator retries, lookups before a resolution, and retries that only skip a backoff."""
 
 import pytest
 

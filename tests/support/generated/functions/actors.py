@@ -273,7 +273,7 @@ class Family:
             case "terminate":
                 await self._host.command("TerminateSaga", pb.TerminateSagaRequest(saga_id=saga_id, **AUDIT))
             case "run_now":
-                await self._host.command("RunSagaNow", pb.RunSagaNowRequest(saga_id=saga_id, **AUDIT))
+                await self._host.command("RetrySaga", pb.RetrySagaRequest(saga_id=saga_id, **AUDIT))
             case "start":
                 await self._start()
 

@@ -77,11 +77,11 @@ async def test_one_of_a_burst_runs_and_the_others_are_refused(client):
 
 
 async def test_commands_do_not_start_a_waiter(client, operator):
-    """An early signal and `RunSagaNow` load the waiter, which must go on waiting."""
+    """An early signal and `RetrySaga` load the waiter, which must go on waiting."""
     holder = await start_holder(client, "a")
     waiter = await client.start(gated, Job("waiter", ["a"]))
     await waiter.signal("go", Go())
-    await operator.RunSagaNow(pb.RunSagaNowRequest(saga_id=waiter.saga_id, reason="test"))
+    await operator.RetrySaga(pb.RetrySagaRequest(saga_id=waiter.saga_id, reason="test"))
     await wait_for_a_pass(client)
     assert began == ["holder"]
     await holder.signal("go", Go())

@@ -174,8 +174,8 @@ async def check_commands(coordinator: InProcessCoordinator) -> None:
     assert (await coordinator.client.abort("bad")).state == saga_pb2.Saga.STATE_COMPENSATED
     for saga_id in ("good", "bad"):
         terminate = operator_service_pb2.TerminateSagaRequest(saga_id=saga_id, reason="x")
-        run_now = operator_service_pb2.RunSagaNowRequest(saga_id=saga_id)
-        for call in (operator.stub.TerminateSaga(terminate), operator.stub.RunSagaNow(run_now)):
+        run_now = operator_service_pb2.RetrySagaRequest(saga_id=saga_id)
+        for call in (operator.stub.TerminateSaga(terminate), operator.stub.RetrySaga(run_now)):
             assert (await refused(call)).reason == "SAGA_NOT_RUNNING"
 
     bad.abort_requested = True  # S15

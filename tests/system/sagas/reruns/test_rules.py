@@ -277,7 +277,7 @@ async def test_refuses_until_the_on_compensated_steps_are_settled(client, operat
     assert "on_compensated steps have not finished" in await operator.refusal("o-1")
 
     await until(client, "o-1", lambda saga: any("mailbox" in call.last_error for call in saga.intents))
-    await operator.stub.RunSagaNow(pb.RunSagaNowRequest(saga_id="o-1"))
+    await operator.stub.RetrySaga(pb.RetrySagaRequest(saga_id="o-1"))
     (letter,) = (await until(client, "o-1", lambda saga: saga.dead_letters)).dead_letters
     assert "open dead letter" in await operator.refusal("o-1")
 

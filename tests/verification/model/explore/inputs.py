@@ -12,7 +12,7 @@ from amends_coordinator.core.model.commands import (
     RequestLookup,
     ResolveDeadLetter,
     RetryDeadLetter,
-    RunNow,
+    RetrySaga,
     Signal,
     Terminate,
 )
@@ -118,9 +118,9 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
                 response = b"told" if resolution is Resolution.HAPPENED else None
                 yield ResolveDeadLetter(at=NOW, letter=letter.id, resolution=resolution, actor=ACTOR, response=response)
         if scenario.resolves:
-            yield RunNow(at=NOW)
+            yield RetrySaga(at=NOW)
     if scenario.retries_now:
-        yield RunNow(at=NOW, failed_calls_only=True)
+        yield RetrySaga(at=NOW, failed_calls_only=True)
     yield from _signals(saga, scenario)
     if scenario.terminate:
         yield Terminate(at=NOW, reason="")

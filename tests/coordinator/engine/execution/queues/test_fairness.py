@@ -8,7 +8,7 @@ import pytest
 
 from amends import Committed, InvalidRequestError, Rejected, RunningSaga, Saga, Service
 from amends.testing import Rehearsal, run
-from amends.v1.operator_service_pb2 import RerunSagaRequest, RunSagaNowRequest
+from amends.v1.operator_service_pb2 import RerunSagaRequest, RetrySagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends_coordinator.engine.execution.queues.rounds import KEY_COUNT_LIMIT, Rounds
 
@@ -151,7 +151,7 @@ def test_run_now_keeps_the_turn_of_a_saga_that_has_not_begun():
             last = await rehearsal.client.start(declared, Tenant("last"), fairness_key="big")
             assert rehearsal._store.records[handle.saga_id].stored.saga.awaits_first_turn
 
-            await OperatorServiceStub(rehearsal.channel).RunSagaNow(RunSagaNowRequest(saga_id=handle.saga_id))
+            await OperatorServiceStub(rehearsal.channel).RetrySaga(RetrySagaRequest(saga_id=handle.saga_id))
             await last.wait()
 
     run(main)

@@ -224,7 +224,7 @@ async def test_run_now_keeps_a_sagas_place_in_queue(cluster, saga):
     node = await room.join(cluster)
     ids = await start(node, saga, 3 * HEAD)
     for saga_id in (ids[1], ids[2 * HEAD]):
-        await node.engine.commands.run_now(saga_id, ACTOR)
+        await node.retry_now(saga_id)
     await asyncio.sleep(1)
     room.capacity = 1
     await asyncio.sleep(len(ids) + 1)
