@@ -75,6 +75,11 @@ async def parcel(saga: RunningSaga, cents: int, street: str) -> str:
     return street
 
 
+@post.saga(timeout=8 * HOUR)
+async def gift(saga: RunningSaga) -> None:
+    await saga.pivot(parcel(500, WRONG))
+
+
 @post.saga(timeout=HOUR, repair_timeout=4 * HOUR, signals=[packed])
 async def packed_parcel(saga: RunningSaga, street: str) -> str:
     for number in range(12):  # A worker caches a run with such a history.

@@ -21,10 +21,6 @@ def _only_after_a_success(step, action):
     return action.state == "SUCCEEDED" and not step.compensation
 
 
-def _after_any_attempt(_step, action):
-    return action.attempt > 0
-
-
 def _oldest_first(view, steps_to_undo=guards.steps_to_undo):
     return reversed(list(steps_to_undo(view)))
 
@@ -41,8 +37,8 @@ REPAIR_RULES = (
     (guards, "has_running_call", _never, replace(FUNCTION, shape="C-C"), "S4"),
     (guards, "has_taken_signal", _never, replace(DECLARED, shape="C-W-P"), "S11"),
     (guards, "may_apply_twice", _never, UNGUARDED, "S4"),
-    (guards, "needs_new_key", _never, DECLARED, "S2"),
-    (guards, "needs_new_key", _after_any_attempt, MAIL, "S2"),
+    (guards, "may_keep_effect", _always, DECLARED, "S2"),
+    (guards, "may_keep_effect", _never, MAIL, "S2"),
     (guards, "keeps_point_of_no_return", _never, replace(DECLARED, shape="P-R"), "S6"),
     (guards, "keeps_point_of_no_return", _always, DECLARED, "S10"),
     (guards, "stop_delays_call", _never, replace(DECLARED, shape="(C|C)-P"), "S3"),

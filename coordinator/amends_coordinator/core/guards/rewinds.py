@@ -40,9 +40,13 @@ def has_answered_question(action: Intent) -> bool:
     return action.is_reply
 
 
-def is_undo_only(step: StepPlan) -> bool:
-    """Whether a step's work was done outside the saga, so that nothing would repeat it after an undo."""
-    return isinstance(step.form, UndoOnlyPlan)
+def is_undo_only(step: StepPlan, action: Intent) -> bool:
+    """Whether a step's work was done outside the saga, so that nothing would repeat it after an undo.
+
+    A child refunds a payment from before its start, and rolls back. A new child would ship the goods without it.
+    """
+    child = step.action.child
+    return isinstance(step.form, UndoOnlyPlan) or (child is not None and child.has_undo_only and action.attempt > 0)
 
 
 def has_running_call(view: SagaRows, name: StepName) -> bool:
@@ -69,13 +73,10 @@ def may_apply_twice(saga: Saga, step: StepPlan, action: Intent, *, was_restored:
     return is_doubtful_child or guards.rests_on_assumption(step, action) or guards.forbids_repeat(step, action)
 
 
-def needs_new_key(step: StepPlan, action: Intent) -> bool:
-    """Whether a rewound call runs again under a new key, because its old one may hold a refusal or an undone success.
-
-    A step with `compensation=False` that may have run is not undone. Only its old key prevents a second effect.
-    """
-    may_remain = action.unsettled and step.kind is StepKind.READ_ONLY and not step.only_reads
-    return (action.attempt > 0 or action.resolution is not None) and not may_remain
+def may_keep_effect(step: StepPlan, action: Intent) -> bool:
+    """Whether a call may have run, and has `compensation=False`. Only its old key then prevents a second effect."""
+    is_in_doubt = action.unsettled and not guards.is_known_to_have_happened(action)
+    return is_in_doubt and step.kind is StepKind.READ_ONLY and not step.only_reads
 
 
 def keeps_point_of_no_return(step: StepPlan, action: Intent) -> bool:

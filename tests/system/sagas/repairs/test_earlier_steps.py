@@ -247,14 +247,17 @@ async def test_a_repeated_request_undoes_nothing_twice(rehearsal, request_id):
 
     first, _ = await asyncio.gather(retry(rehearsal, **fields), retry(rehearsal, **fields))
     await open_letters(rehearsal)
-    second = await retry(rehearsal, **fields)
+    if request_id:
+        assert (await retry(rehearsal, **fields)).already_applied
+    else:  # This may be a new request, which must not look like a success.
+        assert "give another reason" in await refusal(retry(rehearsal, **fields))
     trouble.clear()
     await retry(rehearsal)
     await assert_clean_commit(handle)
-    third = await retry(rehearsal, **fields)
+    last = await retry(rehearsal, **fields)
 
-    assert [response.already_applied for response in (first, second, third)] == [False, True, True]
-    assert first.undone_steps == second.undone_steps == third.undone_steps == ["car"]
+    assert [response.already_applied for response in (first, last)] == [False, True]
+    assert first.undone_steps == last.undone_steps == ["car"]
     assert effects() == ["book room", "book car", "cancel car", "book car", "pay", "ship Oslo"]
     audit = await OperatorServiceStub(rehearsal.channel).ListAuditEntries(ListAuditEntriesRequest(saga_id="o"))
     assert [entry.verb for entry in audit.audit_entries] == ["RetrySaga", "RetrySaga"]
@@ -268,12 +271,13 @@ async def test_another_input_is_no_repeat(rehearsal):
     still_wrong = (await rehearsal.client.get("still-wrong")).input
     wrong_room = (await rehearsal.client.get("wrong-room")).input
 
-    responses = []
-    for corrected in (still_wrong, still_wrong, wrong_room):
-        responses.append(await retry(rehearsal, from_steps=["room"], input=corrected))
-        await open_letters(rehearsal)
+    await retry(rehearsal, from_steps=["room"], input=still_wrong)
+    await open_letters(rehearsal)
+    assert "an earlier retry" in await refusal(retry(rehearsal, from_steps=["room"], input=still_wrong))
 
-    assert [response.already_applied for response in responses] == [False, True, False]
+    response = await retry(rehearsal, from_steps=["room"], input=wrong_room)
+
+    assert not response.already_applied
     await handle.abort("enough")
 
 

@@ -23,6 +23,7 @@ from tests.support.scenarios.parcels import (
     RIGHT,
     WRONG,
     carrier,
+    gift,
     packed_parcel,
     parcel,
     post,
@@ -56,6 +57,16 @@ async def test_a_stopped_saga_says_when_it_rolls_back_and_goes_on_after_a_plain_
     assert carrier.effects == [*FIRST_EFFECTS, f"ship {WRONG}"]
 
 
+async def test_the_retry_of_a_parent_fails_and_names_its_stopped_child(node, cli, operator):
+    await node.client.start(gift(), saga_id="s")
+    await operator.once(lambda saga: any(call.child_saga_id and call.last_error for call in saga.intents))
+
+    output = await cli("saga retry s", exit_code=1)
+
+    assert "no retries are scheduled" in output
+    assert "s~parcel/ship/action/1" in output
+
+
 async def test_from_changes_nothing_before_yes(node, cli, operator):
     handle = await start_stopped(node)
 
@@ -76,10 +87,14 @@ async def test_the_same_command_twice_undoes_a_step_once(node, cli, operator):
     await cli("saga retry s --from label --reason again --yes")
     await operator.once(lambda saga: saga.stopped and len(carrier.label_keys) == 2)
 
-    output = await cli("saga retry s --from label --reason again --yes")
+    output = await cli("saga retry s --from label --reason again --yes", exit_code=1)
 
-    assert "already retried, so nothing changed" in output
+    assert "the saga needs an operator again" in output
     assert carrier.effects.count(f"void {WRONG}") == 1
+
+    await cli(f"{CORRECTION} --yes")
+    await operator.wait_for_state("COMMITTED")
+    assert "already retried, so nothing changed" in await cli(f"{CORRECTION} --yes")
 
 
 async def test_replaced_calls_stay_readable_with_their_keys_and_payloads(node, cli):
@@ -144,7 +159,7 @@ async def test_filters_retry_only_three_stopped_sagas_while_the_cause_remains(no
     await asyncio.gather(*(handle.result() for handle in handles))
 
 
-async def test_filters_with_from_show_their_plans_and_skip_a_saga_that_they_have_retried(node, cli):
+async def test_filters_with_from_show_their_plans_and_undo_no_saga_twice(node, cli):
     for name in "ab":
         await start_stopped(node, saga_id=name)
     command = "saga retry --definition parcel --from label --rate 1000 --reason printer"
@@ -155,7 +170,7 @@ async def test_filters_with_from_show_their_plans_and_skip_a_saga_that_they_have
     assert f"void {WRONG}" not in carrier.effects
 
     assert "2 still failing" in await cli(f"{command} --yes", exit_code=1)
-    assert "2 skipped" in await cli(f"{command} --yes")
+    assert "give another reason" in await cli(f"{command} --yes", exit_code=1)
     assert carrier.effects.count(f"void {WRONG}") == 2
 
 

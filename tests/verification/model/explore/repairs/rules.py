@@ -54,7 +54,7 @@ def _action_violations(plan, move, state):
         if call.step != LAUNCH:
             if call.attempt == 1 and state.current(call.step).truth.memory in (Memory.SEALED, Memory.UNDONE):
                 yield f"S2: {call} has a key under which its participant will refuse it"
-            yield from _new_key_violations(plan.by_name[call.step], state)
+            yield from _new_key_violations(plan, plan.by_name[call.step], state)
 
 
 def _retry_violations(plan, move):
@@ -70,12 +70,13 @@ def _retry_violations(plan, move):
             yield "S12: a retry has not given the saga its whole timeout"
 
 
-def _new_key_violations(step, state):
+def _new_key_violations(plan, step, state):
+    """A step with `compensation=False` that may have run keeps its key, unless the steps before it were replaced."""
     for old in state.executions_of(step.name):
-        if old.key == state.saga.key_name(step.name):
-            continue
         may_have_run = old.truth.effects or old.truth.actions
-        if step.kind is StepKind.READ_ONLY and may_have_run and not old.has_answered:
+        if step.kind is not StepKind.READ_ONLY or not may_have_run or old.has_answered:
+            continue
+        if old.key != state.saga.key_name(step.name) and old.basis == basis_of(plan, state, step.name):
             yield f"S2: {step.name} may have run under {old.key}, has no compensation, and gets a new key"
 
 

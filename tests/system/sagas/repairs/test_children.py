@@ -1,0 +1,71 @@
+"""A stopped child, and the retry of a parent whose child has rolled back."""
+
+import asyncio
+
+import pytest
+
+from amends import Compensated, RunningSaga, Saga, Service
+from tests.system.sagas.repairs.trips import (
+    HOUR,
+    REPAIR,
+    Trip,
+    book,
+    effects,
+    outcome,
+    refusal,
+    rehearsed,
+    retry,
+    ship,
+    start_and_stop,
+    trip,
+    trouble,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+
+agency = Service("repair.Families", barrier=False)
+
+prepaid = Saga("prepaid", input=Trip, timeout=HOUR)
+prepaid.undo_only("deposit", ship("the deposit back"))
+prepaid.step("car", book(prepaid.input.car))
+
+declared_parent = Saga("declared_parent", input=Trip, **REPAIR)
+declared_parent.pivot("rental", prepaid(Trip()))
+
+
+@agency.saga(**REPAIR)
+async def parent(saga: RunningSaga, details: Trip) -> None:
+    await saga.pivot("rental", prepaid(details))
+
+
+@agency.saga(timeout=2 * HOUR)
+async def hurried(saga: RunningSaga) -> None:
+    await saga.call("hat", book("hat"))
+    await saga.call("trip", trip(Trip()), compensation=ship("the trip back"))
+
+
+@pytest.mark.parametrize("saga", [parent, declared_parent], ids=["function", "declared"])
+@rehearsed(agency)
+async def test_no_retry_repeats_a_child_that_has_undone_work_from_before_its_start(rehearsal, saga):
+    """S3: the new child would commit, although the deposit has gone back."""
+    handle, _ = await start_and_stop(rehearsal, saga(Trip()), "refuse book car")
+
+    message = await refusal(retry(rehearsal, forced=True))
+
+    assert "step rental has a child with a step that is undo_only" in message
+    assert effects() == ["ship the deposit back"]
+    await handle.abort("the deposit is gone")
+
+
+@rehearsed(agency)
+async def test_the_timeout_of_a_parent_rolls_its_stopped_child_back(rehearsal):
+    trouble.add("refuse pay")
+    handle = await rehearsal.client.start(hurried(), saga_id="o")
+    await asyncio.sleep(3_600)
+    assert (await rehearsal.client.get("o~trip")).stopped
+
+    result = await outcome(handle)
+
+    assert isinstance(result, Compensated)
+    assert result.reason == "TIMED_OUT"
+    assert effects()[3:] == ["cancel car", "cancel room", "cancel hat"]
