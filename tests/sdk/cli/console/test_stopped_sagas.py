@@ -92,12 +92,26 @@ async def test_retry_keeps_an_input_that_the_form_masks(page, site):
     await shows_markup_as_text(page)
 
 
+async def test_a_list_retries_its_stopped_sagas(page, site):
+    handles = [await start_stopped(site.node, saga_id=name) for name in "ab"]
+    carrier.streets.add(WRONG)
+
+    await page.goto("/sagas?state=running")
+    await fits(page, "stopped sagas")
+    await follow(page, "Retry now")
+    await fits(page, "retry matching")
+    await confirm(page, "Retry now")
+
+    assert [await handle.result() for handle in handles] == [WRONG, WRONG]
+
+
 async def test_roll_back_now_undoes_the_steps(page, site):
     handle = await start_stopped(site.node, parcel(500, MARKUP))
 
     await page.goto("/sagas/s")
     await shows_markup_as_text(page)
     await follow(page, "Roll back now")
+    await expect(page.get_by_role("heading", name="Roll back s?")).to_be_visible()
     await confirm(page, "Roll back now")
 
     assert isinstance(await handle.wait(), Compensated)

@@ -171,7 +171,7 @@ async def test_a_function_sends_nothing_while_a_kept_step_has_used_the_old_input
 
     await rehearsal.retry_saga("o", corrected=trip(Trip()))
     (letter,) = await open_letters(rehearsal)
-    assert "'room'" in letter.last_error
+    assert "`amends saga retry ID --from room`" in letter.last_error
     assert effects() == ["book tent"]
 
     await retry(rehearsal, from_steps=["room"])
