@@ -18,7 +18,7 @@ def activity(
 ) -> str:
     """Return `Saga.activity`. The first item of a fan-out stands for the others."""
     if saga.is_stopped and saga.state is RUNNING:  # Its function is parked too, but needs no operator of its own.
-        return "undoing steps for a retry" if saga.repair and saga.repair.rewound is not None else "stopped"
+        return "undoing steps for a retry" if saga.is_rewinding else "stopped"
 
     subjects_by_verb: dict[str, list[str]] = {}
     described: set[str] = set()

@@ -26,7 +26,7 @@ def _oldest_first(view, steps_to_undo=guards.steps_to_undo):
 
 
 def _at_once(view):
-    return view.saga.repair is not None and view.saga.repair.rewound is not None
+    return view.saga.is_rewinding
 
 
 REPAIR_RULES = (

@@ -94,9 +94,8 @@ def was_done_by_hand(saga: Saga, action: Intent) -> bool:
 
 def steps_to_undo(view: SagaRows) -> Iterator[StepName]:
     """Yield the steps that a rewind has yet to compensate, newest first. No step may run again before that."""
-    repair = view.saga.repair
-    names = () if repair is None or repair.rewound is None else repair.rewound[::-1][repair.undone_count :]
-    for name in names:
+    undone_count = 0 if view.saga.repair is None else view.saga.repair.undone_count
+    for name in view.saga.rewinding_steps[::-1][undone_count:]:
         action = view.intent(name, ACTION)
         compensation = view.intent(name, Direction.COMPENSATION)
         has_effect = action and view.plan.by_name[name].compensation and guards.needs_compensation(action)
@@ -106,5 +105,4 @@ def steps_to_undo(view: SagaRows) -> Iterator[StepName]:
 
 def rewind_has_undone_all(view: SagaRows) -> bool:
     """Whether a rewind may end."""
-    repair = view.saga.repair
-    return repair is not None and repair.rewound is not None and not any(guards.steps_to_undo(view))
+    return view.saga.is_rewinding and not any(guards.steps_to_undo(view))

@@ -6,19 +6,11 @@ from amends_coordinator.core import guards
 from amends_coordinator.core.draft import Draft
 from amends_coordinator.core.explanations.assumptions import Assumption
 from amends_coordinator.core.model.answer import KEY_EXPIRED, AttemptResult
-from amends_coordinator.core.model.commands import (
-    CommandRefusedError,
-    Refusal,
-)
+from amends_coordinator.core.model.commands import CommandRefusedError, Refusal
 from amends_coordinator.core.model.ids import declared_name
 from amends_coordinator.core.model.plan import StepPlan
 from amends_coordinator.core.model.saga import Intent
-from amends_coordinator.core.model.states import (
-    Direction,
-    IntentState,
-    Outcome,
-    SagaState,
-)
+from amends_coordinator.core.model.states import Direction, IntentState, Outcome, SagaState
 from amends_coordinator.core.model.step_sets import below, contains, descending, only, without
 from amends_coordinator.core.operations import reruns
 from amends_coordinator.core.retries.call_status import is_retried
