@@ -13,6 +13,7 @@ import amends
 from amends._embedded.ledger_reader import read_ledger
 from amends.cli.app import app
 from amends.cli.console.config import Config
+from amends.cli.console.pages import sagas as saga_pages
 from amends.cli.console.server import serve_console
 from tests.sdk.embedded.shop import BOUND, SERVICES, Order, approve, calls, files_in
 from tests.support.waiting import eventually, pause
@@ -20,6 +21,7 @@ from tests.support.waiting import eventually, pause
 READS = [
     "saga list",
     "saga list --stalled-for 1s",
+    "saga count",
     "saga get waiting",
     "definition list",
     "definition get approve",
@@ -112,9 +114,11 @@ async def test_encrypted_ledger_needs_its_key(url, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_console_reads_the_ledger_until_the_application_is_back(url):
+async def test_console_reads_the_ledger_until_the_application_is_back(url, monkeypatch):
+    monkeypatch.setattr(saga_pages, "PAGE_SIZE", 1)
     async with amends.embedded(url, services=SERVICES) as client:
         await start_waiting(client)
+        await client.start(approve, Order("visa"))
     async with (
         read_ledger(url) as reader,
         serve_console(Config(coordinator=amends.embedded_address(url), reader=reader, port=0)) as console,
@@ -124,6 +128,7 @@ async def test_console_reads_the_ledger_until_the_application_is_back(url):
         page = (await http.get("/sagas/waiting")).text
         assert "approval" in page
         assert "/abort" not in page
+        assert "2 sagas match" in (await http.get("/sagas?definition=approve")).text
 
         async with amends.embedded(url, services=SERVICES), asyncio.timeout(30):
             while "/abort" not in (await http.get("/sagas/waiting")).text:

@@ -42,7 +42,7 @@ _FINAL_REASONS = frozenset(
     }
 )
 _LEDGER_VERDICTS = (StatusCode.NOT_FOUND, StatusCode.ALREADY_EXISTS, StatusCode.FAILED_PRECONDITION)
-_READ_PREFIXES = ("Get", "List", "Wait")
+_READ_PREFIXES = ("Get", "List", "Count", "Wait")
 
 
 class Doubt:
