@@ -116,7 +116,7 @@ async def _respond(backend: Backend, page: Page, request: Request) -> Response:
 
 async def _signed_in(page: Page, visit: Visit, *, acts: bool = False) -> Response:
     # A bulk run lives in this process, and outlasts a restart of the coordinator. So its Stop must work without one.
-    if page in _JOB_PAGES and visit.resume():
+    if page in _JOB_PAGES and await visit.resume():
         return await page(visit)
 
     if "token" in visit.form:
@@ -159,7 +159,6 @@ async def _start_session(visit: Visit) -> None:
     sessions.end(visit.session_id)
     visit.session_id = secrets.token_urlsafe(32)  # a new id prevents session fixation
     sessions.tokens[visit.session_id] = token
-    sessions.callers[visit.session_id] = visit.caller
 
 
 async def _sign_out(visit: Visit) -> Response:

@@ -1,6 +1,8 @@
 """The console's shared state, and the context of one request."""
 
+import asyncio
 import secrets
+from contextlib import suppress
 from contextvars import ContextVar
 from urllib.parse import urlencode
 
@@ -15,11 +17,12 @@ from amends.cli.console.rendering import environment
 from amends.cli.console.security import Sessions
 from amends.cli.operator.bulk import Job
 from amends.cli.operator.connection import Connection
-from amends.errors import CoordinatorUnavailableError, UnauthenticatedError
+from amends.errors import CoordinatorError, CoordinatorUnavailableError, UnauthenticatedError
 from amends.v1.operator_service_pb2 import GetCallerRequest, GetCallerResponse
 
 MAX_FORM_BYTES = 4 << 20
 KEPT_JOBS = 20
+RESUME_TIMEOUT_S = 1.0
 _token: ContextVar[str] = ContextVar("console_token")
 """The signed-in user's token. Each request has its own task, and a bulk job inherits the value from its request."""
 
@@ -123,13 +126,19 @@ class Visit:
             callers[self.session_id] = caller
         return True
 
-    def resume(self) -> bool:
-        """Act as the operator of the session's last request, without asking the coordinator. False if it had none."""
+    async def resume(self) -> bool:
+        """Return whether the session is an operator's. If no coordinator answers in time, its last answer holds."""
         sessions = self.backend.sessions
+        token = sessions.tokens.get(self.session_id, "")
+        with suppress(TimeoutError, CoordinatorError):
+            async with asyncio.timeout(RESUME_TIMEOUT_S):
+                if not await self.authenticate(token):
+                    return False
+
         caller = sessions.callers.get(self.session_id)
         if caller is None or "operator" not in caller.roles:
             return False
-        self._use(sessions.tokens.get(self.session_id, ""))
+        self._use(token)
         self.caller = caller
         return True
 

@@ -9,7 +9,9 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import amends
 from amends import Compensated
+from amends.cli.console import visit as visits
 from amends.cli.console.app import COMMANDS, VIEWS
+from amends.cli.console.visit import Visit
 from amends.v1.saga_pb2 import Saga
 from tests.sdk.cli.console.site import INPUT, MARKUP, Note, submit, waiting
 from tests.support.security import CARD, Store
@@ -190,3 +192,18 @@ async def test_only_a_signed_in_operator_stops_a_bulk_run(site):
         assert "Running" in (await operator.get(job)).text
 
         assert (await submit(operator, f"{job}/stop")).headers["location"] == job
+
+
+@pytest.mark.slow
+async def test_a_token_that_has_expired_neither_shows_nor_stops_a_bulk_run(site, monkeypatch):
+    await site.fail("s1", "s2")
+    fields = {"reason": "checked", "resolution": "undone-by-hand", "rate": 0.01, "total": 2}
+    authenticate = Visit.authenticate
+
+    async with site.http("operator") as operator, site.http("operator") as other_tab:
+        job = (await submit(operator, "/dead-letters/resolve", **fields)).headers["location"]
+        monkeypatch.setattr(visits, "RESUME_TIMEOUT_S", 60)
+        monkeypatch.setattr(Visit, "authenticate", lambda visit, _: authenticate(visit, site.tokens["expired"]))
+
+        assert (await operator.get(job)).headers["location"].startswith("/sign-in")
+        assert (await submit(other_tab, f"{job}/stop")).headers["location"].startswith("/sign-in")
