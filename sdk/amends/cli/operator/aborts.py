@@ -3,6 +3,7 @@
 Each saga gets an ordinary `AbortSaga`. A run leaves out the aborted sagas, so it can be stopped and repeated.
 """
 
+import math
 from copy import deepcopy
 
 from amends._client.batches import select_for_abort
@@ -20,6 +21,7 @@ class BulkAbort(RateLimitedRun):
 
     Attributes:
         child_count: The matching children that `select` left to their parents.
+        newest_start_ns: When the last of the selected sagas has started.
         pending_count: The applied aborts that take effect only if a pivot in flight is rejected.
     """
 
@@ -27,11 +29,12 @@ class BulkAbort(RateLimitedRun):
         super().__init__(api, rate_per_s=rate_per_s)
         self._command = command
         self.child_count = 0
+        self.newest_start_ns = 0
         self.pending_count = 0
 
-    async def select(self, filters: ListSagasRequest) -> None:
-        """List the sagas, and set `progress.total`."""
-        self._saga_ids, self.child_count = await select_for_abort(self._api, filters)
+    async def select(self, filters: ListSagasRequest, *, until_ns: float = math.inf) -> None:
+        """List the sagas, and set `progress.total`. Leave out any that have started after `until_ns`."""
+        self._saga_ids, self.child_count, self.newest_start_ns = await select_for_abort(self._api, filters, until_ns)
         self.progress.total = len(self._saga_ids)
 
     async def _apply_to(self, saga_id: str) -> None:

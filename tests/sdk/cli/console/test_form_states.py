@@ -75,3 +75,5 @@ async def test_client_driven_saga_offers_no_abort_after_its_rollback(client, web
     async with grpc.aio.insecure_channel(client.target) as channel:
         await SagaServiceStub(channel).OpenSaga(OpenSagaRequest(saga_id="c", idle_timeout={"seconds": 1}))
     await until_page_has(web, "/sagas/c/abort", "an abort would change nothing")
+
+    assert "No matching saga is left to abort" in (await web.get("/aborts/new?since=1h")).text

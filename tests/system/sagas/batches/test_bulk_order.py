@@ -1,14 +1,18 @@
 """A reseller counts the lines of a bulk order, lists the failures and cancels the rest."""
 
 import asyncio
+from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
 
-from amends import InvalidRequestError, Rejected, RunningSaga, SagaCounts, Service
+from amends import CoordinatorError, InvalidRequestError, Rejected, RunningSaga, Saga, SagaCounts, Service
+from amends._client import batches
 from amends._client.batches import ABORTS_AT_ONCE
 from amends.testing import Rehearsal
+from amends_coordinator.engine.commands import CommandRunner
 from amends_coordinator.grpc_api.servicers import listing
+from amends_coordinator.ports.ledger import UnreadableSagaError
 from tests.support.virtual_time import on_virtual_time
 
 pytestmark = [pytest.mark.scenario, pytest.mark.virtual_time]
@@ -82,6 +86,22 @@ async def install(saga: RunningSaga, number: int, lane: str) -> None:
 
 
 install.lock("lane", install.input.lane)
+
+
+@shop.saga(timeout=HOUR, repair_timeout=HOUR)
+async def repairable(saga: RunningSaga, number: int) -> None:
+    await saga.call(reserve(number))
+    await saga.pivot(transfer(number))
+
+
+@dataclass
+class Line:
+    number: int
+
+
+declared = Saga("declared", input=Line, timeout=HOUR, repair_timeout=HOUR)
+declared.step("reserve", reserve(declared.input.number))
+declared.pivot("transfer", transfer(declared.input.number))
 
 
 def rehearsed(test):
@@ -188,6 +208,53 @@ async def test_pivots_in_flight_do_not_hold_a_cancel_up(rehearsal, client):
     assert [line.abort_pending async for line in client.list(labels=LABELS)] == [True] * line_count
     counts = await finished(client, labels=LABELS)
     assert counts.committed == counts.compensated == line_count // 2
+
+
+@rehearsed
+async def test_a_cancel_rolls_back_a_stopped_line_and_one_that_would_stop(rehearsal, client):
+    await submit(client, [1], line=repairable)
+    await asyncio.sleep(10)
+    await submit(client, [3], line=repairable)
+    await asyncio.sleep(1)
+    assert await client.count(labels=LABELS) == SagaCounts(unfinished=2, attention_required=1)
+
+    await client.abort_all(labels=LABELS)
+    await asyncio.sleep(10)
+
+    assert await client.count(labels=LABELS) == SagaCounts(compensated=2, reasons={"ABORTED": 2})
+    assert not reserved
+
+
+@rehearsed
+async def test_a_repeated_cancel_reaches_a_declared_line_whose_pivot_was_in_flight(rehearsal, client):
+    await client.start(declared, Line(1), labels=LABELS)
+    await asyncio.sleep(1)
+
+    for _ in range(2):
+        await client.abort_all(labels=LABELS)
+        await asyncio.sleep(10)
+
+    assert await client.count(labels=LABELS) == SagaCounts(compensated=1, reasons={"ABORTED": 1})
+    assert not reserved
+
+
+@rehearsed
+async def test_a_damaged_line_does_not_keep_a_cancel_from_the_others(rehearsal, client, monkeypatch):
+    abort = CommandRunner.abort
+
+    async def abort_unless_damaged(runner, saga_id, *arguments, **options):
+        if saga_id == "line-0":
+            raise UnreadableSagaError("line-0 is damaged")
+        return await abort(runner, saga_id, *arguments, **options)
+
+    monkeypatch.setattr(CommandRunner, "abort", abort_unless_damaged)
+    monkeypatch.setattr(batches, "ABORTS_AT_ONCE", 2)
+    await submit(client, range(6), line=welcome)
+
+    with pytest.raises(CoordinatorError, match="line-0"):
+        await client.abort_all(labels=LABELS)
+
+    assert await finished(client, labels=LABELS) == SagaCounts(committed=1, compensated=5, reasons={"ABORTED": 5})
 
 
 @rehearsed

@@ -1,5 +1,7 @@
 """The abort of all the sagas that a list shows."""
 
+import math
+
 from starlette.responses import Response
 
 from amends.cli.console.forms import ACTOR, confirm, read_rate, require_reviewed, shown_until
@@ -8,7 +10,7 @@ from amends.cli.console.visit import Visit
 from amends.cli.operator.aborts import ABORT_RATE_PER_S, BulkAbort
 from amends.cli.operator.bulk import Job
 from amends.cli.operator.errors import CommandError
-from amends.v1.saga_service_pb2 import AbortSagaRequest, ListSagasRequest
+from amends.v1.saga_service_pb2 import AbortSagaRequest
 
 
 async def abort_matching(visit: Visit) -> Response:
@@ -18,13 +20,9 @@ async def abort_matching(visit: Visit) -> Response:
     if not filters.ByteSize():
         raise CommandError("A bulk abort needs a filter, such as a definition or a label.")
 
-    until_ns = shown_until(visit) if visit.submitted else await _newest_start_ns(visit)
-    if not filters.HasField("latest_create_time") or until_ns < filters.latest_create_time.ToNanoseconds():
-        filters.latest_create_time.FromNanoseconds(max(until_ns, filters.earliest_create_time.ToNanoseconds()))
-
     command = AbortSagaRequest(claimed_actor=ACTOR)
     run = BulkAbort(visit.api, command, rate_per_s=read_rate(visit) if visit.submitted else ABORT_RATE_PER_S)
-    await run.select(filters)
+    await run.select(filters, until_ns=shown_until(visit) if visit.submitted else math.inf)
 
     async def apply(reason: str) -> str:
         # The sagas of a running batch commit all the time, so only a larger count needs another confirmation.
@@ -35,11 +33,4 @@ async def abort_matching(visit: Visit) -> Response:
         command.reason = reason
         return visit.backend.add_job(Job(run, verb="abort", reason=reason))
 
-    values = {"run": run, "until": until_ns, "rate": ABORT_RATE_PER_S}
-    return await confirm(visit, "abort_matching", apply, back=visit.url("/sagas"), **values)
-
-
-async def _newest_start_ns(visit: Visit) -> int:
-    """Read the time from the ledger, because the console's clock may differ from the coordinator's."""
-    page = await visit.api.call(visit.api.sagas.ListSagas, ListSagasRequest(page_size=10))
-    return max((saga.create_time.ToNanoseconds() for saga in page.sagas), default=0)
+    return await confirm(visit, "abort_matching", apply, back=visit.url("/sagas"), run=run, rate=ABORT_RATE_PER_S)
