@@ -201,21 +201,21 @@ async def test_every_page_starts_on_the_first_screen_and_fits_its_width(phone):
         assert (await phone.goto(path)).status == 200, route
 
         assert await phone.evaluate(CONTENT_TOP) < PHONE["height"] - 150, route
-        await expect(phone.get_by_role("link", name="Audit log")).to_be_in_viewport(ratio=1)
+        await expect(phone.get_by_role("button", name="Menu")).to_be_in_viewport(ratio=1)
         await fits(phone, route)
 
 
-async def test_every_form_opens_at_its_title_and_shows_its_error_first(phone, site):
-    for route, path in FORMS.items():
-        assert (await phone.goto(path.format(kept_id=site.kept_id))).status == 200, route
-        await expect(phone.locator("form.dialog :focus")).to_have_count(1)
-        await expect(phone.locator("h1")).to_be_in_viewport(ratio=1)
+@pytest.mark.parametrize("route", FORMS)
+async def test_form_opens_at_its_title_and_shows_its_error_first(phone, site, route):
+    assert (await phone.goto(FORMS[route].format(kept_id=site.kept_id))).status == 200
+    await expect(phone.locator("form.dialog :focus")).to_have_count(1)
+    await expect(phone.locator("h1")).to_be_in_viewport(ratio=1)
 
-        await send_without_a_reason(phone)
+    await send_without_a_reason(phone)
 
-        await expect(phone.locator("h1")).to_be_in_viewport(ratio=1)
-        await expect(phone.get_by_role("alert")).to_be_in_viewport(ratio=1)
-        await fits(phone, route)
+    await expect(phone.locator("h1")).to_be_in_viewport(ratio=1)
+    await expect(phone.get_by_role("alert")).to_be_in_viewport(ratio=1)
+    await fits(phone, route)
 
 
 async def test_long_form_shows_its_error_first_at_a_desk(page):
