@@ -11,20 +11,12 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from amends._client.filters import NO_STEP
 from amends.cli.operator.connection import Connection
+from amends.cli.operator.reruns import Cause
 from amends.v1.saga_pb2 import Saga
 from amends.v1.saga_service_pb2 import ListSagasRequest
 
 SAMPLE_SIZE = 300
-
-
-class Cause(NamedTuple):
-    """A cause of rollbacks. The fields are named after the filters that select it."""
-
-    definition: str
-    failure_step: str
-    failure_reason: str
 
 
 @dataclass(slots=True)
@@ -67,8 +59,7 @@ async def recent_rollbacks(api: Connection, since: Timestamp) -> Rollbacks:
     by_id = {saga.saga_id: saga for page in pages for saga in page.sagas if saga.state == Saga.STATE_COMPENSATED}
     groups = defaultdict[Cause, Group](Group)
     for saga in by_id.values():
-        step = saga.failure.step.partition(".")[0] or NO_STEP
-        group = groups[Cause(saga.definition_name, step, saga.failure.reason)]
+        group = groups[Cause.of(saga)]
         group.count += 1
         group.given_up += saga.given_up and not (saga.rerun_state or saga.abort_requested)
         group.unproven_unchecked += saga.unproven and not saga.HasField("check")

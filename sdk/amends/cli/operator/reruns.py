@@ -29,11 +29,16 @@ POLL_S = 2.0
 
 
 class Cause(NamedTuple):
-    """Why sagas rolled back. `step` has no index of a fan-out's item. It is `NO_STEP` after a timeout."""
+    """Why sagas rolled back. The fields are named after the filters that select these sagas."""
 
     definition: str
-    step: str
-    reason: str
+    failure_step: str
+    failure_reason: str
+
+    @classmethod
+    def of(cls, saga: Saga) -> Cause:
+        """The step has no index of a fan-out's item. It is `NO_STEP` after a timeout."""
+        return cls(saga.definition_name, saga.failure.step.partition(".")[0] or NO_STEP, saga.failure.reason)
 
 
 class Unwanted(NamedTuple):
@@ -174,8 +179,7 @@ class BulkRerun(RateLimitedRun):
 
         self._saga_ids.append(saga.saga_id)
         self._checks[saga.saga_id] = check
-        step = saga.failure.step.partition(".")[0] or NO_STEP
-        self.causes[Cause(saga.definition_name, step, saga.failure.reason)] += 1
+        self.causes[Cause.of(saga)] += 1
         self.newest_update_ns = max(self.newest_update_ns, saga.update_time.ToNanoseconds())
         self.progress.total += 1
 

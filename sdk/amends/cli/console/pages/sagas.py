@@ -101,22 +101,19 @@ class Matches(NamedTuple):
 
 async def _count(api: Connection, request: ListSagasRequest, page: ListSagasResponse) -> Matches:
     """Count the sagas that match, given the first page. `CountSagas` refuses the filter `given_up`."""
-    sagas = list(page.sagas)
-    page_token = page.next_page_token
-    if page_token and request.given_up:
-        request.page_token = page_token
-        request.page_size = MAX_GIVEN_UP_COUNT - len(sagas)
-        rest = await api.call(api.sagas.ListSagas, request)
-        sagas += rest.sagas
-        page_token = rest.next_page_token
-    elif page_token:
+    if page.next_page_token and request.given_up:
+        request.page_size = MAX_GIVEN_UP_COUNT
+        page = await api.call(api.sagas.ListSagas, request)
+    elif page.next_page_token:
         counted = await api.call(api.sagas.CountSagas, CountSagasRequest(filter=request))
         total = sum(group.count for group in counted.groups)
-        if total >= len(sagas):  # The list's search for stalled sagas may have gone further than one page of the count.
+        if total >= len(page.sagas):  # The list's search for stalled sagas may have gone further than the count's page.
             return Matches(total, add_up(counted.groups), bool(counted.next_page_token))
 
-    groups = (CountSagasResponse.Group(state=saga.state, has_rerun=bool(saga.rerun_saga_id), count=1) for saga in sagas)
-    return Matches(len(sagas), add_up(groups), bool(page_token))
+    groups = (
+        CountSagasResponse.Group(state=saga.state, has_rerun=bool(saga.rerun_saga_id), count=1) for saga in page.sagas
+    )
+    return Matches(len(page.sagas), add_up(groups), bool(page.next_page_token))
 
 
 def require_known_filters(visit: Visit, *options: str) -> None:
