@@ -35,7 +35,7 @@ COMMANDS = {
     "node": Command("cluster", "node_commands", "Inspect the coordinator nodes of a ledger."),
     "deadletter": Command("deadletter", "deadletter_commands", "List, retry and resolve dead letters."),
     "signal": Command("kept_signals", "signal_commands", "List, redirect and discard unclaimed signals."),
-    "schedule": Command("schedule", "schedule_commands", "List, pause, run and backfill schedules."),
+    "schedule": Command("schedule", "schedule_commands", "List, pause, run, backfill and delete schedules."),
     "hold": Command("hold", "hold_commands", "Pause and resume calls to participants."),
     "key": Command("key", "key_commands", "Manage the keys that encrypt payloads in the ledger."),
     "token": Command("token", "token_commands", "Create bearer tokens."),

@@ -148,6 +148,8 @@ async def test_started_saga_keeps_input_labels_and_trace(served: Served) -> None
     saga = (await served.sagas.GetSaga(pb.GetSagaRequest(saga_id="s-1"))).saga
 
     assert started.started
+    assert saga.rewind_allowed
+    saga.ClearField("rewind_allowed")  # Only a read that loads the dead letters sets it.
     assert started.saga == saga
     assert saga.state == saga_pb2.Saga.STATE_RUNNING
     assert saga.definition_version == version

@@ -40,7 +40,7 @@ LATE_CODES = {Code.DEADLINE_EXCEEDED, Code.CANCELLED}
 METHODS = [method for service in PUBLIC_SERVICES for method in service.methods]
 
 
-NEED_NO_FIELD = ("List", "GetCaller", "GetRelease", "GetQueueStatistics", "GetSagaStatistics")
+NEED_NO_FIELD = ("List", "CountSagas", "GetCaller", "GetRelease", "GetQueueStatistics", "GetSagaStatistics")
 
 
 def call(channel: Any, method: MethodDescriptor, data: bytes) -> Any:

@@ -18,8 +18,8 @@ from tests.support.ledger.sagas import after, intent, saga, succeeded
 @pytest.fixture
 def decoded(monkeypatch):
     rows = []
-    original = decode._intent
-    monkeypatch.setattr(decode, "_intent", lambda row: rows.append(row) or original(row))
+    original = decode.intent
+    monkeypatch.setattr(decode, "intent", lambda row: rows.append(row) or original(row))
     return rows
 
 
