@@ -222,7 +222,8 @@ class Limiter:
             if permit.saga_waits:  # a task that the handler left behind
                 for usage in permit.threads:
                     usage.saga_waits -= 1
-        self._serve()
+        if self._queues:
+            self._serve()
 
     @contextmanager
     def saga_wait(self, permit: Permit, methods: Iterable[str]) -> Generator[None]:
