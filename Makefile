@@ -235,7 +235,7 @@ bench-cost: $(VENV)/.ready ## Count bytecodes, statements and messages per saga,
 	@$(RUN)/python -m benchmarks.bench_cost $(ARGS)
 
 .PHONY: bench-peers
-bench-peers: $(VENV)/.ready ## Compare with DBOS and Restate (Restate needs npm, unshare and ip)
+bench-peers: $(VENV)/.ready ## Compare with the previous release, DBOS and Restate (Restate needs npm, unshare and ip)
 	-@$(MAKE) -sk $(BENCH_VENV)/.ready .tools/restate/package-lock.json
 	@$(RUN)/python -m benchmarks.bench_peers $(ARGS)
 
@@ -284,7 +284,7 @@ bench-matrix: $(VENV)/.ready ## Measure the CPU time of a fault matrix sample, o
 	@$(RUN)/python -m benchmarks.bench_matrix $(ARGS)
 
 .PHONY: bench-report
-bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from the last bench, bench-peers, bench-growth and bench-cost
+bench-report: $(BENCH_VENV)/.ready ## Redraw the performance page from whichever of bench, bench-peers, bench-growth and bench-cost have run
 	@$(BENCH_VENV)/bin/python -m benchmarks.report
 
 .PHONY: bench-list

@@ -1,5 +1,6 @@
 """`make bench-peers`: runs the same saga against the same participants on amends, DBOS and Restate, in paired rounds.
-It then compares the tutorial's form, whose steps are database transactions, with the same on DBOS.
+It then compares the tutorial's form, whose steps are database transactions, with the same on DBOS. The previous
+release of amends takes part in both comparisons, as the peer `previous`.
 
 Restate checks for updates when it starts, so the benchmark moves itself into a network namespace that has only
 loopback. Without one, Restate is reported as missing, as is any peer that is not installed.
@@ -14,13 +15,15 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 import psycopg
 
+from benchmarks.checkouts import PREVIOUS_VERSION, checkout_of, source_argument
 from benchmarks.function_worker import dataclass_function, function
 from benchmarks.load import client_driven
 from benchmarks.measuring import Figures, Load, Measured, Rounds, closed_loop, own_cpu_s, progress, publish
@@ -32,6 +35,8 @@ ENVIRONMENT = CHECKOUT / ".venv-bench"
 PYTHON = ENVIRONMENT / "bin" / "python"
 RESTATE_GLOB = ".tools/restate/node_modules/@restatedev/restate-server-*/bin/restate-server"
 REPLY_TIMEOUT_S = 60
+WAVES = 5
+"""A turn lasts at least this many times as long as an order. In a shorter one, all orders would move in step."""
 STYLES = ("blocking", "async")
 COMPARED = {
     "client_driven_": "postgres_client_driven",
@@ -78,11 +83,11 @@ async def _spawn(
 
 
 async def _generator(
-    testbed: Testbed, module: str, *arguments: str, python: object = PYTHON, source: Path = CHECKOUT
+    testbed: Testbed, module: str, *arguments: str, python: object = PYTHON, **options: object
 ) -> tuple[Load, str]:
-    """Start a load generator. Return its load and the version of its system."""
+    """Start a load generator with the options of `_spawn`. Return its load and the version of its system."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    process = await _spawn(testbed, python, "-m", f"benchmarks.{module}", *arguments, source=source, **pipes)
+    process = await _spawn(testbed, python, "-m", f"benchmarks.{module}", *arguments, **options, **pipes)
 
     async def reply() -> dict:
         while line := await asyncio.wait_for(process.stdout.readline(), REPLY_TIMEOUT_S):
@@ -117,6 +122,34 @@ def with_database_cost(load: Load, url: str) -> Load:
     return turn
 
 
+def in_waves(load: Load) -> Load:
+    """Lengthen each turn to `WAVES` times the latency of the turn before it."""
+    latency_s = 0.0
+
+    async def turn(in_flight: int, seconds: float) -> Measured:
+        nonlocal latency_s
+        measured = await load(in_flight, max(seconds, WAVES * latency_s))
+        latency_s = measured.p50_ms / 1e3
+        return measured
+
+    return turn
+
+
+async def busy_and_alone(loads: Mapping[str, Load], in_flight: int, seconds: float, rounds: int) -> list[Rounds]:
+    """Run the rounds under load, and then those of a lone order, which need only half the time."""
+    busy = await Rounds().run({name: in_waves(load) for name, load in loads.items()}, in_flight, seconds, rounds)
+    return [busy, await Rounds().run(loads, 1, seconds / 2, rounds)]
+
+
+async def previous_release(testbed: Testbed) -> tuple[Load, str]:
+    if not has_postgres():
+        raise MissingPeerError("it needs PostgreSQL")
+    url = testbed.database(migrated=False)
+    # It gets no signal, because it stops its own processes when its input ends.
+    options = {"python": sys.executable, "source": checkout_of(PREVIOUS_VERSION), "stop": 0}
+    return await _generator(testbed, "peers.release_order", url, **options)
+
+
 async def dbos(testbed: Testbed, module: str = "dbos_order", *arguments: str) -> tuple[Load, str]:
     if not (ENVIRONMENT / ".ready").exists() or not has_postgres():
         raise MissingPeerError("it needs requirements/bench.txt and PostgreSQL")
@@ -139,14 +172,15 @@ async def restate(testbed: Testbed) -> tuple[Load, str]:
     return await _generator(testbed, "peers.restate_order", f"http://127.0.0.1:{port}")
 
 
-async def measure_transactions(*, seconds: float, rounds: int, sources: Sequence[Path]) -> Figures:
-    """Compare the tutorial's form with DBOS's transactions. Each of `sources` runs in the same rounds."""
+async def measure_transactions(*, seconds: float, rounds: int, sources: Sequence[str]) -> Figures:
+    """Compare the tutorial's form with DBOS's transactions, the previous release and each of `sources`."""
     if not has_postgres():
         return {}
 
-    checkouts = {"amends": CHECKOUT} | {f"other-{source.name}": source.resolve() for source in sources}
+    checkouts = {"amends": CHECKOUT, "previous": checkout_of(PREVIOUS_VERSION)}
+    checkouts |= {f"other-{Path(source).name}": checkout_of(source) for source in sources}
     loads: dict[str, Load] = {}
-    async with running() as testbed:
+    async with running(has_participants=False) as testbed:
         for style in STYLES:
             for name, source in checkouts.items():
                 url = testbed.database(migrated=False)
@@ -154,8 +188,7 @@ async def measure_transactions(*, seconds: float, rounds: int, sources: Sequence
                 loads[f"{name}_{style}"] = with_database_cost(load, url)
             with suppress(MissingPeerError):
                 loads[f"dbos_{style}"], _ = await dbos(testbed, "dbos_transactions", style)
-        busy = await Rounds().run(loads, entries.IN_FLIGHT, seconds, rounds)
-        alone = await Rounds().run(loads, 1, seconds, rounds)
+        busy, alone = await busy_and_alone(loads, entries.IN_FLIGHT, seconds, rounds)
 
     figures: Figures = {}
     for name in loads:
@@ -199,13 +232,12 @@ async def measure_calls(*, in_flight: int, seconds: float, rounds: int) -> Figur
         if has_postgres():
             loads["postgres_dataclass_function"] = node.load(dataclass_function)
             loads["postgres_embedded"] = closed_loop(await testbed.embedded(testbed.database()))
-        for name, start in (("restate", restate), ("dbos", dbos)):
+        for name, start in (("previous", previous_release), ("restate", restate), ("dbos", dbos)):
             try:
                 loads[name], figures[f"{name}_version"] = await start(testbed)
             except MissingPeerError as error:
                 progress(f"{name} is missing: {error}")
-        busy = await Rounds().run(loads, in_flight, seconds, rounds)
-        alone = await Rounds().run(loads, 1, seconds, rounds)
+        busy, alone = await busy_and_alone(loads, in_flight, seconds, rounds)
     return figures | report(busy, alone, in_flight)
 
 
@@ -216,26 +248,32 @@ def report(busy: Rounds, alone: Rounds, in_flight: int) -> Figures:
     also called as theirs are in `ratio_unary_function_vs_PEER`.
     `ratio_embedded_vs_PEER` compares the layout that DBOS has: a library in the client's process.
     Each ratio of throughput has a ratio of a lone saga's latency, named `latency_` instead of `ratio_`.
+    The previous release runs only the saga function with streams.
     """
     figures: Figures = {}
     for name in busy:
         figures |= {f"{name}_per_s_{in_flight}": busy.median(name), f"{name}_p50_ms_1": alone.median(name, "p50_ms")}
-    for peer in ("dbos", "restate"):
-        for style, ours in COMPARED.items():
-            has_both = peer in busy and ours in busy
-            figures[f"ratio_{style}vs_{peer}"] = busy.ratio(ours, peer) if has_both else "missing"
-            figures[f"latency_{style}vs_{peer}"] = alone.ratio(ours, peer, "p50_ms") if has_both else "missing"
+    pairs = [*product(("dbos", "restate"), COMPARED), ("previous", "function_")]
+    for peer, style in pairs:
+        ours = COMPARED[style]
+        has_both = peer in busy and ours in busy
+        figures[f"ratio_{style}vs_{peer}"] = busy.ratio(ours, peer) if has_both else "missing"
+        figures[f"latency_{style}vs_{peer}"] = alone.ratio(ours, peer, "p50_ms") if has_both else "missing"
     return figures
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--in-flight", type=int, default=64)
-    parser.add_argument("--seconds", type=float, default=5.0, help="length of each turn")
+    parser.add_argument("--seconds", type=float, default=2.0, help="the least length of a turn under load")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", choices=("calls", "transactions"), help="default: both comparisons")
     parser.add_argument(
-        "--source", type=Path, action="append", default=[], help="another checkout, for the transactions"
+        "--source",
+        type=source_argument,
+        action="append",
+        default=[],
+        help="a release or checkout, for the transactions",
     )
     options = parser.parse_args()
     may_isolate = "BENCH_ISOLATED" not in os.environ and shutil.which("unshare")
@@ -243,7 +281,7 @@ def main() -> None:
         sys.exit(subprocess.call([*ISOLATE, *sys.orig_argv], env=os.environ | {"BENCH_ISOLATED": "1"}))
 
     turns = {"seconds": options.seconds, "rounds": options.rounds}
-    figures: Figures = {"method": f"{options.rounds} rounds of {options.seconds:g} s"}
+    figures: Figures = {"method": f"{options.rounds} rounds of at least {options.seconds:g} s"}
     if options.only != "transactions":
         figures |= asyncio.run(measure_calls(in_flight=options.in_flight, **turns))
     if options.only != "calls":

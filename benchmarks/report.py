@@ -1,8 +1,9 @@
-"""`make bench-report`: redraws the performance page's table and plot from the saved output of the benchmarks."""
+"""`make bench-report`: redraws the performance page's results for each benchmark that has saved its output."""
 
 import re
 import sys
 from collections import defaultdict
+from collections.abc import Mapping
 from pathlib import Path
 
 from benchmarks.scratch import scratch
@@ -60,6 +61,12 @@ It also measures the [tutorial's form](#method), whose steps are database transa
 | Async | Commits per order, 32 in flight | {amends_async_commits} | {dbos_async_commits} | {commits_async_vs_dbos} |
 
 With each system in its faster form, amends has {ratio_best_vs_dbos} times the throughput of DBOS.
+
+In the same rounds, amends has these multiples of the throughput of release {previous_version}:
+
+| Saga function, call streams | Blocking steps | Async steps |
+|-:|-:|-:|
+| {ratio_function_vs_previous} | {ratio_blocking_vs_previous} | {ratio_async_vs_previous} |
 """
 BENCH = """`make bench` ({method}; {machine}) gives throughput as a ratio to direct calls, with 64 in flight:
 
@@ -109,7 +116,9 @@ COST = """`make bench-cost` ({machine}) counts the work of one saga on SQLite, w
 | Embedded, all in one process | {embedded_application_bytecodes} | | | {embedded_statements} | {embedded_messages} |
 | Embedded function with blocking transactions, including SQLAlchemy | {transactions_application_bytecodes} | | \
 | {transactions_statements} | {transactions_messages} |
-| The same, with 20 nested items in each request | {nested_items_application_bytecodes} | | \
+| The same, with 4 threads, so that calls queue | {queued_calls_application_bytecodes} | | \
+| {queued_calls_statements} | {queued_calls_messages} |
+| With 16 threads, and 20 nested items in each request | {nested_items_application_bytecodes} | | \
 | {nested_items_statements} | {nested_items_messages} |
 | Embedded function of one step, whose first attempt raises | {failed_attempt_application_bytecodes} | | \
 | {failed_attempt_statements} | {failed_attempt_messages} |
@@ -124,16 +133,16 @@ def parse(output: str) -> dict[str, str]:
     return figures
 
 
-def render(
-    page: str, bench: dict[str, str], peers: dict[str, str], growth: dict[str, str], cost: dict[str, str]
-) -> str:
-    """Replace the page's results."""
+def render(page: str, saved: Mapping[str, Mapping[str, str]]) -> str:
+    """Replace the results of each benchmark in `saved`. They begin with its command, and end at the next one."""
     table = PEERS + "".join(
         f"| {label} | {{{key}_per_s_64}} | {{{key}_p50_ms_1}} |\n" for key, label in SYSTEMS.items()
     )
-    sections = ((table + RATIOS, peers), (BENCH, bench), (GROWTH, growth), (COST, cost))
-    results = "\n".join(template.format_map(figures) for template, figures in sections)
-    return re.sub(r"(?s)(?<=## Results\n\n).*?(?=\n## )", lambda _: results, page, count=1)
+    templates = {"bench": BENCH, "bench-peers": table + RATIOS, "bench-growth": GROWTH, "bench-cost": COST}
+    for name, figures in saved.items():
+        old = re.search(rf"(?ms)^`make {name}` \(.*?(?=\n(`make bench[\w-]*` \(|## ))", page)
+        page = page[: old.start()] + templates[name].format_map(figures) + page[old.end() :]
+    return page
 
 
 def plot(growth: dict[str, str], file: Path) -> None:
@@ -156,12 +165,14 @@ def plot(growth: dict[str, str], file: Path) -> None:
 
 def main() -> None:
     files = [scratch() / f"{name}.txt" for name in BENCHMARKS]
-    if missing := [file.stem for file in files if not file.exists()]:
-        sys.exit(f"no saved results: run `make {' '.join(missing)}` first")
-    bench, peers, growth, cost = (parse(file.read_text()) for file in files)
-    plot(growth, PAGE.with_suffix(".svg"))
-    PAGE.write_text(render(PAGE.read_text(), bench, peers, growth, cost))
-    print(f"bench-report: wrote {PAGE.name} and its plot")
+    saved = {file.stem: parse(file.read_text()) for file in files if file.exists()}
+    if not saved:
+        sys.exit(f"no saved results: run one of `make {' '.join(BENCHMARKS)}` first")
+
+    if "bench-growth" in saved:
+        plot(saved["bench-growth"], PAGE.with_suffix(".svg"))
+    PAGE.write_text(render(PAGE.read_text(), saved))
+    print(f"bench-report: wrote the results of {', '.join(saved)} to {PAGE.name}")
 
 
 if __name__ == "__main__":

@@ -45,14 +45,11 @@ class Node:
 class Testbed:
     """The processes of one measurement. `stack` stops them.
 
-    `launcher` is a module, with its arguments, that runs each process. `python_path` selects another checkout.
+    `launcher` is a module, with its arguments, that runs each process.
     """
 
-    def __init__(
-        self, stack: AsyncExitStack, folder: Path, *, launcher: Sequence[str] = (), python_path: str = ""
-    ) -> None:
+    def __init__(self, stack: AsyncExitStack, folder: Path, *, launcher: Sequence[str] = ()) -> None:
         self.stack, self.folder, self._launcher = stack, folder, launcher
-        self._environment = {"PYTHONPATH": python_path} if python_path else {}
         self.participants: dict[str, Process] = {}
         self.channels: dict[str, grpc.aio.Channel] = {}
         self._postgres: PostgresServer | None = None
@@ -79,21 +76,21 @@ class Testbed:
         """Start a coordinator, by default on a new SQLite ledger. Settings are named without `AMENDS_`."""
         environment = {f"AMENDS_{name}": value for name, value in (SETTINGS | settings).items()}
         data = Path(tempfile.mkdtemp(dir=self.folder))
-        process = coordinator(data, forked=False, launcher=self._launcher, **environment, **self._environment)
+        process = coordinator(data, forked=False, launcher=self._launcher, **environment)
         await self._start(process)
         async with open_channel(process.address) as channel:
             for name, participant in self.participants.items():
                 request = announcement(name, participant.address, instance_id=(self.folder / name).read_text())
                 await RegistryServiceStub(channel).RegisterParticipant(request)
         pids = {"participants": [each.pid for each in self.participants.values()]}
-        if settings.get("LEDGER_URL", "").startswith("postgresql"):
+        if self._postgres is not None and settings.get("LEDGER_URL", "").startswith("postgresql"):
             pids["database"] = [int((self._postgres.folder / "data" / "postmaster.pid").read_text().split()[0])]
         return Node(process, await self._clients(process.address, int(settings.get("WORKERS", 1))), pids)
 
     async def add_worker(self, node: Node) -> None:
         """Start the process that runs a coordinator's saga functions."""
         command = [*self._launcher, "benchmarks.function_worker", node.process.address]
-        process = Process(command, self._environment, self.folder / f"worker-{node.process.pid}.log")
+        process = Process(command, {}, self.folder / f"worker-{node.process.pid}.log")
         await self._start(process)
         node.other_pids["worker"] = [process.pid]
 
@@ -108,12 +105,15 @@ class Testbed:
         client = await self.stack.enter_async_context(application)
         return declared(client, participants=[None])
 
-    async def transactions(self, new_saga: Callable[[], object], url: str | None = None, **settings: int) -> OneOrder:
+    async def transactions(
+        self, new_saga: Callable[[], object], url: str | None = None, *, threads: int, **settings: int
+    ) -> OneOrder:
         """Like `embedded`, for the blocking steps of `benchmarks.transactions`. They write to a new SQLite file."""
         folder = tempfile.mkdtemp(dir=self.folder)
         transactions.open_database(f"sqlite:///{folder}/entries.db", connect_args={"timeout": 60})
         url = url or f"sqlite:///{folder}/ledger.db"
-        application = embedded(url, services=[transactions.blocking], settings=transactions.SETTINGS | settings)
+        settings = transactions.SETTINGS | settings
+        application = embedded(url, services=[transactions.blocking], settings=settings, threads=threads)
         return transactions.running(await self.stack.enter_async_context(application), new_saga)
 
     async def _clients(self, address: str, workers: int) -> list[SagaClient]:
@@ -137,7 +137,7 @@ class Testbed:
         for name in NAMES:
             arguments = [name, f"127.0.0.1:{reserved.getsockname()[1]}", str(self.folder / name)]
             command = [*self._launcher, "benchmarks.participant", *arguments]
-            self.participants[name] = Process(command, self._environment, self.folder / f"{name}.log")
+            self.participants[name] = Process(command, {}, self.folder / f"{name}.log")
         await asyncio.gather(*map(self._start, self.participants.values()))
         for name, process in self.participants.items():
             self.channels[name] = await self.stack.enter_async_context(open_channel(process.address))
@@ -152,10 +152,11 @@ def has_postgres() -> bool:
 
 
 @asynccontextmanager
-async def running(*, launcher: Sequence[str] = (), python_path: str = "") -> AsyncGenerator[Testbed]:
-    """Yield a testbed with its participants."""
+async def running(*, launcher: Sequence[str] = (), has_participants: bool = True) -> AsyncGenerator[Testbed]:
+    """Yield a testbed. An embedded application that serves its own steps needs no participants."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()) as folder:
         async with AsyncExitStack() as stack:
-            testbed = Testbed(stack, Path(folder), launcher=launcher, python_path=python_path)
-            await testbed.start_participants()
+            testbed = Testbed(stack, Path(folder), launcher=launcher)
+            if has_participants:
+                await testbed.start_participants()
             yield testbed

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from benchmarks import bench_cost, counter
+from benchmarks.checkouts import PREVIOUS_VERSION
 
 
 @pytest.mark.parametrize(
@@ -32,6 +33,35 @@ def test_record_limits_the_statements_of_every_case():
     recorded = json.loads(bench_cost.RECORD.read_text())
 
     assert {f"{case}_lone_statements" for case in bench_cost.CASES} <= recorded.keys()
+
+
+def test_counts_are_compared_with_the_previous_release():
+    versions = list(json.loads(bench_cost.PREVIOUS_RECORD.read_text()))
+
+    assert versions == [PREVIOUS_VERSION], "run `make bench-cost ARGS=--record-previous`"
+
+
+def test_comparison_has_a_row_for_each_total():
+    figures = {"a_bytecodes": 900, "a_bytecodes.core": 100, "a_messages": 0.0, "new_bytecodes": 5}
+
+    table = bench_cost.comparison(figures, "0.1.0", {"a_bytecodes": 1_000, "a_messages": 0.0})
+
+    assert [row.split() for row in table.splitlines()[1:]] == [
+        ["a_bytecodes", "900", "1000", "0.90"],
+        ["a_messages", "0.0", "0.0", "-"],
+        ["new_bytecodes", "5", "-", "-"],
+    ]
+
+
+def test_counts_of_a_release_replace_those_of_the_one_before(tmp_path, monkeypatch):
+    file = tmp_path / "previous.json"
+    file.write_text(json.dumps({"0.1.0": {"a_bytecodes": 1, "b_bytecodes": 2}}))
+    monkeypatch.setattr(bench_cost, "PREVIOUS_RECORD", file)
+
+    bench_cost.store({"a_bytecodes": 3, "a_bytecodes.core": 1}, "0.2.0")
+    bench_cost.store({"c_bytecodes": 4}, "0.2.0")
+
+    assert json.loads(file.read_text()) == {"0.2.0": {"a_bytecodes": 3, "c_bytecodes": 4}}
 
 
 def test_only_a_count_above_its_margin_is_an_excess():
