@@ -2,15 +2,19 @@
 
 The rule reads only the saga's row, so a saga whose other rows are unreadable can still be aborted. An abort applies to
 a saga and to all its reruns. If the latest of them refuses it, nothing changes.
+
+The row does not show whether the pivot has run. So a refused abort goes to the core if `pivot_admits_abort`.
 """
 
 from enum import Enum
 
 from msgspec.structs import replace
 
+from amends_coordinator.core import guards
+from amends_coordinator.core.explanations.assumptions import was_restored
 from amends_coordinator.core.model.ids import Instant
 from amends_coordinator.core.model.saga import Failure, Saga
-from amends_coordinator.core.model.states import SagaState
+from amends_coordinator.core.model.states import ACTION, SagaState, StepKind
 
 
 class AbortVerdict(Enum):
@@ -65,3 +69,22 @@ def accept_abort(saga: Saga, failure: Failure) -> Saga | None:
         # The times stay, because retention must delete an original before its rerun.
         return replace(saga, abort_requested=True)
     return saga if verdict is AbortVerdict.UNCHANGED else None
+
+
+def pivot_admits_abort(saga: Saga) -> bool:
+    """Whether an abort can still reach a saga that has recorded the call to its pivot (S6, S10).
+
+    A saga function stores the abort until its pivot has an outcome. A declared saga rolls back at once, but only if its
+    pivot cannot have run, and no other step has passed the point of no return.
+    """
+    if saga.session is not None:
+        return guards.may_defer_abort(saga)
+    if saga.state is not SagaState.RUNNING or not saga.point_of_no_return_passed:
+        return False
+
+    actions = ((saga.plan.by_name[call.step], call) for call in saga.intents if call.direction is ACTION)
+    match [(step.kind, action) for step, action in actions if guards.keeps_point_of_no_return(step, action)]:
+        case [(StepKind.PIVOT, pivot)]:
+            return guards.pivot_has_not_run(pivot, was_restored(saga))
+        case _:
+            return False

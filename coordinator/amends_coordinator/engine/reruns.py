@@ -10,10 +10,11 @@ from amends_coordinator.ports.ledger import Ledger, StoredSaga, UnreadableSagaEr
 
 
 async def latest_run(ledger: Ledger, stored: StoredSaga) -> StoredSaga:
-    """Return the last rerun that descends from a saga, without its intents, or else the saga itself."""
-    while rerun := await _rerun_of(ledger, stored.saga):
-        stored = rerun
-    return stored
+    """Return the outline of the last rerun that descends from a saga, or else the saga itself."""
+    latest = stored
+    while rerun := await _rerun_of(ledger, latest.saga):
+        latest = rerun
+    return stored if latest is stored else await ledger.load_outline(latest.saga.id) or latest
 
 
 async def rerun_states(ledger: Ledger, sagas: Sequence[Saga]) -> dict[SagaId, SagaState]:

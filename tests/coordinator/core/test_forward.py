@@ -2,9 +2,13 @@
 
 import pytest
 
-from amends_coordinator.core.model.states import Guarantee, SagaState
+from amends_coordinator.core.abort import pivot_admits_abort
+from amends_coordinator.core.decide import decide, defer
+from amends_coordinator.core.model.events import Started
+from amends_coordinator.core.model.states import ACTION, Guarantee, SagaState
+from amends_coordinator.core.operations.restore import with_doubt
 from tests.support.core.sagas import pivot, read, retriable, retry, saga_of, step
-from tests.support.core.stories import play
+from tests.support.core.stories import at, play
 
 pytestmark = pytest.mark.unit
 
@@ -291,3 +295,13 @@ def test_abort_requested_after_the_pivot_only_opens_a_dead_letter() -> None:
 
     assert [letter.last_error for letter in saga.dead_letters] == ["sorry", "sorry"]
     assert saga.attention_required
+
+
+@pytest.mark.invariant("S6", "S10")
+def test_only_a_pivot_that_cannot_have_run_admits_an_abort() -> None:
+    announced = decide(saga_of(pivot("pay")), Started(at(0)))
+    queued = defer(announced, {("pay", ACTION): at(0).now}, at(0)).saga
+
+    assert pivot_admits_abort(queued)
+    assert not pivot_admits_abort(announced.saga)
+    assert not pivot_admits_abort(with_doubt(queued)), "it may have run after the backup"

@@ -144,9 +144,9 @@ def may_defer_abort(saga: Saga) -> bool:
     return state is not None and state.pivot is not None and state.abort_message is None
 
 
-def pivot_has_not_run(session: SagaSession, pivot: Intent) -> bool:
+def pivot_has_not_run(pivot: Intent, was_restored: bool) -> bool:
     """Whether no attempt of an open pivot can take effect (S6). A restore may have lost one that did."""
-    return pivot.waiting and not (pivot.unsettled or session.restored)
+    return pivot.waiting and not (pivot.unsettled or was_restored)
 
 
 def may_withdraw(saga: Saga, action: Intent, lookup: Intent | None) -> bool:

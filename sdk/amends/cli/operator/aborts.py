@@ -34,7 +34,8 @@ class BulkAbort(RateLimitedRun):
 
     async def select(self, filters: ListSagasRequest, *, until_ns: float = math.inf) -> None:
         """List the sagas, and set `progress.total`. Leave out any that have started after `until_ns`."""
-        self._saga_ids, self.child_count, self.newest_start_ns = await select_for_abort(self._api, filters, until_ns)
+        selection = await select_for_abort(self._api, filters, until_ns)
+        self._saga_ids, _, self.child_count, self.newest_start_ns = selection
         self.progress.total = len(self._saga_ids)
 
     async def _apply_to(self, saga_id: str) -> None:

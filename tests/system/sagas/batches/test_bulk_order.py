@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from amends import CoordinatorError, InvalidRequestError, Rejected, RunningSaga, Saga, SagaCounts, Service
+from amends import AbortReport, CoordinatorError, InvalidRequestError, Rejected, RunningSaga, Saga, SagaCounts, Service
 from amends._client import batches
 from amends._client.batches import ABORTS_AT_ONCE
 from amends.testing import Rehearsal
@@ -102,6 +102,22 @@ class Line:
 declared = Saga("declared", input=Line, timeout=HOUR, repair_timeout=HOUR)
 declared.step("reserve", reserve(declared.input.number))
 declared.pivot("transfer", transfer(declared.input.number))
+
+
+@shop.step(concurrency=2)
+async def pay(number: int) -> None:
+    await asyncio.sleep(4)
+    charged.add(number)
+
+
+payout = Saga("payout", input=Line, timeout=HOUR)
+payout.step("reserve", reserve(payout.input.number))
+payout.pivot("pay", pay(payout.input.number))
+
+
+@shop.saga(timeout=HOUR)
+async def order_payout(saga: RunningSaga, number: int) -> None:
+    await saga.pivot(payout(Line(number)))
 
 
 def rehearsed(test):
@@ -223,6 +239,42 @@ async def test_a_cancel_rolls_back_a_stopped_line_and_one_that_would_stop(rehear
 
     assert await client.count(labels=LABELS) == SagaCounts(compensated=2, reasons={"ABORTED": 2})
     assert not reserved
+
+
+@rehearsed
+async def test_a_cancel_withdraws_the_queued_pivots_of_declared_lines(rehearsal, client):
+    await submit(client, range(12), line=lambda number: payout(Line(number)))
+    await asyncio.sleep(5)
+    paid_before = set(charged)
+
+    report = await client.abort_all(labels=LABELS, reason="cancelled")
+
+    assert await finished(client, labels=LABELS) == SagaCounts(committed=4, compensated=8, reasons={"ABORTED": 8})
+    assert reserved == charged
+    assert set(report.too_late) == {f"line-{number}" for number in charged - paid_before}
+    assert len(report.too_late) == 2
+    assert not report.pending
+
+
+@rehearsed
+async def test_a_cancel_withdraws_the_queued_pivots_of_declared_children(rehearsal, client):
+    await submit(client, range(5), line=order_payout)
+    await asyncio.sleep(1)
+
+    await client.abort_all(labels=LABELS)
+
+    counts = await finished(client, labels=LABELS, definition="order_payout")
+    assert counts == SagaCounts(committed=2, compensated=3, reasons={"ABORTED": 3})
+    assert reserved == charged
+
+
+@rehearsed
+async def test_a_repeated_cancel_still_reports_a_pending_abort(rehearsal, client):
+    await submit(client, [0], line=pay_out)
+    await asyncio.sleep(1)
+
+    for _ in range(2):
+        assert await client.abort_all(labels=LABELS) == AbortReport(pending=["line-0"])
 
 
 @rehearsed

@@ -8,6 +8,7 @@ from amends_coordinator.core.abort import abort_failure, accept_abort
 from amends_coordinator.core.decide import decide
 from amends_coordinator.core.model.commands import (
     Command,
+    DeferAbort,
     ReportChildren,
     RequestLookup,
     ResolveDeadLetter,
@@ -121,9 +122,15 @@ def commands(saga: Saga, scenario: Scenario) -> Iterator[Command]:
             yield RetrySaga(at=NOW)
     if scenario.retries_now:
         yield RetrySaga(at=NOW, failed_calls_only=True)
+    yield from _late_aborts(saga, scenario)
     yield from _signals(saga, scenario)
     if scenario.terminate:
         yield Terminate(at=NOW, reason="")
+
+
+def _late_aborts(saga, scenario):
+    if scenario.aborts and saga.state is SagaState.RUNNING and saga.point_of_no_return_passed:
+        yield DeferAbort(at=NOW, message="")
 
 
 def _signals(saga, scenario):
@@ -169,6 +176,8 @@ def describe(what: Event | Command | str) -> str:
 
 
 def _describe_other(what: Event | Command) -> str:
+    if isinstance(what, DeferAbort):
+        return "an abort comes after the point of no return"
     if isinstance(what, ReportChildren):
         step, direction, answer = what.reports[0]
         return f"{step} {direction.lower()}: the report {answer.outcome} of {answer.child} arrives"

@@ -7,6 +7,7 @@ never call the core. `truths.py` compares the rows with the participants' state.
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from amends_coordinator.core.explanations.assumptions import was_restored
 from amends_coordinator.core.model.answer import CONFLICT
 from amends_coordinator.core.model.barrier import KEY_REUSED
 from amends_coordinator.core.model.commands import Command, FinishRewind, RetryDeadLetter, RetrySaga, Terminate
@@ -325,7 +326,8 @@ def point_of_no_return_holds(move: Move) -> Iterator[str]:
         if saga.state is not SagaState.RUNNING and not _aborts_child(saga, call):
             yield f"{call} is made while the saga is {saga.state}"
     is_cleared = move.before.point_of_no_return_passed and not saga.point_of_no_return_passed
-    if is_cleared and not (_pivot_is_off(saga) or _has_rewound_only_unsent(move)):
+    is_withdrawn = saga.abort_requested and has_only_unsent_pivot(move.before)
+    if is_cleared and not (_pivot_is_off(saga) or is_withdrawn or _has_rewound_only_unsent(move)):
         yield "the point of no return was cleared without proof"
     if saga.state in ROLLING_BACK and saga.point_of_no_return_passed:
         yield f"the saga is {saga.state} past the point of no return"
@@ -342,6 +344,14 @@ def _pivot_is_off(saga: Saga) -> bool:
         row is not None and (row.state is IntentState.REJECTED or row.resolution is Resolution.DID_NOT_HAPPEN)
         for row in rows
     )
+
+
+def has_only_unsent_pivot(saga: Saga) -> bool:
+    """Whether only the pivot has passed the point of no return, and it waits for an attempt without any doubt."""
+    steps = (step for step in saga.plan.steps if step.kind in FORWARD_KINDS)
+    rows = [(step.kind, row) for step in steps if (row := saga.intent(step.name, Direction.ACTION))]
+    is_unsent = [kind is StepKind.PIVOT and row.waiting and not row.unsettled for kind, row in rows]
+    return is_unsent == [True] and not was_restored(saga)
 
 
 def _has_rewound_only_unsent(move: Move) -> bool:
