@@ -186,7 +186,8 @@ async def test_slot_after_the_timeout_is_used_only_after_a_retry(client, written
 
     gates["book"].set()
     await eventually(lambda: any(decision.saga.is_stopped for decision in written), what="the saga stops")
-    assert calls == ["book A, attempt 1"]
+    _launch, call = (await handle.get()).intents
+    assert not call.attempts
 
     await handle.retry("a seat is free")
     assert isinstance(await handle.wait(timeout=BOUND), Committed)
