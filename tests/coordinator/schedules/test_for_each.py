@@ -149,6 +149,46 @@ async def test_key_that_ran_earlier_on_its_own_schedule_is_no_part_of_the_night(
         assert (period.state, period.key_count, period.missed) == (Saga.STATE_COMMITTED, 1, False)
 
 
+@pytest.mark.invariant("L1")
+@pytest.mark.parametrize(
+    ("listed", "own", "deleted_hour", "hours"),
+    [
+        ("0 5 * * *", "0 8 * * *", 4, "+5 +5"),
+        ("0 5 * * *", "0 8 * * *", 6, "+5 +5"),
+        ("0 5 * * *", "0 8 * * *", 9, "+8 +5"),
+        ("0 5 * * *", "0 8,20 * * *", 6, "+5 +5"),
+        ("0 5 * * *", "0 8,20 * * *", 9, "+8 +5"),
+        ("0 5,7 * * *", "0 6,20 * * *", 9, "+6 +7 +5"),
+        ("0 5 * * *", "0 8 3 * *", 6, "+5"),
+    ],
+)
+@within_a_week
+async def test_key_that_deletes_its_schedule_between_two_ticks_runs_once(listed, own, deleted_hour, hours):
+    async with office(listed, keys=["acme"]) as books:
+        await books.put("acme", own)
+        await books.until(deleted_hour)
+        await books.rehearsal.client.delete_schedule(books.settle, "acme")
+        await books.until(30)
+
+        assert [event for event in books.told("acme").split() if "+" in event] == hours.split()
+
+
+@within_a_week
+async def test_deleted_schedule_runs_only_a_listed_key_and_hides_no_failure():
+    async with office("0 5 * * *", keys=["acme", "broken"]) as books:
+        books.failing.add("broken+5")
+        for key in ("acme", "gone"):
+            await books.put(key, "0 8 * * *")
+        await books.until(6)
+        for key in ("acme", "gone"):
+            await books.rehearsal.client.delete_schedule(books.settle, key)
+        await books.until(9)
+
+        (period,) = (await books.status()).recent_periods
+        assert books.events == ["acme+5", "acme-5"]
+        assert (period.key_count, period.committed_count, period.failed_count) == (2, 1, 1)
+
+
 @within_a_week
 async def test_backfill_hides_no_failure_after_another_key_has_got_its_own_schedule():
     async with office(keys=["acme", "broken"]) as books:
