@@ -236,6 +236,30 @@ async def test_month_of_a_key_with_two_digits_does_not_take_the_id_of_a_day(mont
 
 
 @pytest.mark.invariant("L1")
+@pytest.mark.parametrize("key", ["02", "02-acme", "02T05Z"])
+@within_a_week
+async def test_month_of_a_key_does_not_take_the_id_of_a_schedule_that_is_deployed_later(key):
+    async with office(None) as books:
+        await books.put(key, "0 1 1 * *")
+        await books.until(2)
+
+        assert [saga.saga_id async for saga in books.rehearsal.client.list()] == [f"settle-2100-01~{key}"]
+
+
+@pytest.mark.invariant("S9")
+@partial(on_virtual_time, longest=40 * DAY)
+async def test_key_with_two_digits_keeps_the_id_of_the_month_that_for_each_has_run():
+    async with office("0 5 1 * *", keys=["02"]) as books:
+        await books.until(6)
+        await books.put("02", "0 1 2 * *")
+        await books.run(key="02")
+        await books.until(33 * 24)
+
+        saga_ids = {saga.saga_id async for saga in books.rehearsal.client.list(definition="settle")}
+        assert saga_ids == {"settle-2100-01-02", "settle-2100-02~02"}
+
+
+@pytest.mark.invariant("L1")
 @within_a_week
 async def test_backfill_starts_the_keys_of_an_aborted_listing_after_its_rerun():
     hold = {"scope": "SCOPE_DEFINITION", "target": "settle_tick"}
