@@ -35,6 +35,15 @@ def reports(*, takes_day=False, timeout=HOUR, cron="0 2 * * *"):
     return service
 
 
+def shop():
+    service = Service("embedded.Shop", barrier=False)
+
+    @service.step
+    async def sell() -> None: ...
+
+    return service
+
+
 async def until(condition):
     async with asyncio.timeout(60):
         while not await condition():
@@ -87,15 +96,10 @@ async def test_tick_during_a_deployment_and_after_a_revert_runs_the_live_code(se
 
 
 async def test_process_with_fewer_services_keeps_the_schedule(serve):
-    shop = Service("embedded.Shop", barrier=False)
-
-    @shop.step
-    async def sell() -> None: ...
-
     async with serve(reports(), "01T12") as process:
         await process.operator.RunSchedule(pb.RunScheduleRequest(name="report", reason="test"))
         await process.has_committed(1)
-    async with serve(shop, "03T11") as process:
+    async with serve(shop(), "03T11") as process:
         assert not (await process.status()).has_live_worker
     async with serve(reports(), "03T12") as process:
         await process.has_committed(1, 2, 3)
@@ -123,6 +127,27 @@ async def test_restore_leaves_earlier_periods_to_the_operator(serve, tmp_path, l
         backfill = pb.RunScheduleRequest(name="report", first="2031-03-02", last="2031-03-02", reason="it has not run")
         await process.operator.RunSchedule(backfill)
         await process.has_committed(1, 2)
+
+
+@pytest.mark.invariant("S9")
+@pytest.mark.parametrize(("return_time", "days"), [("02T15", [1]), ("03T15", [1, 3])])
+async def test_restore_does_not_repeat_a_tick_that_a_lost_deployment_had_moved(serve, return_time, days):
+    """The period of 2 March may have run at 02:00. The workers return only after its old tick."""
+    async with serve(reports(cron="0 14 * * *"), "01T15") as process:
+        await process.operator.RunSchedule(pb.RunScheduleRequest(name="report", reason="test"))
+        await process.has_committed(1)
+    async with serve(shop(), "02T09", start_held=True) as process:
+        await process.operator.ReleaseHold(pb.ReleaseHoldRequest(scope="SCOPE_EVERYTHING"))
+
+    async with serve(reports(cron="0 2 * * *"), return_time) as process:
+
+        async def has_no_queue():
+            return not any(period.queued for period in (await process.status()).recent_periods)
+
+        await until(has_no_queue)
+        periods = (await process.status()).recent_periods
+        assert [period.saga_id for period in periods if period.missed] == ["report-2031-03-02"]
+        await process.has_committed(*days)
 
 
 @pytest.mark.parametrize("damage", ["content = x'00'", "content = 'text'", "due_time = 'never', content = x'00'"])

@@ -66,6 +66,7 @@ class ScheduledWorld(World):
         self.workers = []
         self.starts_held = False
         self._held_s = -inf
+        self._restored_s = -inf  # by the loop's clock
         self._expressions = frozenset([None])
         self._spans = []
         self._known_ids = set()
@@ -75,9 +76,10 @@ class ScheduledWorld(World):
     def now_s(self):
         return self.instant(self.clock_offset_s) / 1e6
 
-    def live_releases(self):
-        """Return the releases of the scheduled service that a node may still take for live."""
-        releases = {worker.release for worker in self.workers if worker.live_s > self.time() - STALE_S}
+    def live_releases(self, since_s=None):
+        """Return the releases of the scheduled service that a node may take for live, now or since a time."""
+        since_s = self.time() if since_s is None else since_s
+        releases = {worker.release for worker in self.workers if worker.live_s > since_s - STALE_S}
         return {release for release in releases if release.package and release != NAMESAKE}
 
     async def watch_workers(self):
@@ -114,6 +116,7 @@ class ScheduledWorld(World):
     def restore(self, backup):
         self.store = backup.store
         self.starts_held = True
+        self._restored_s = self.time()
         vars(self).update(backup.observations)
 
         # For the restored ledger, the deployments since its backup have not happened yet.
@@ -146,9 +149,14 @@ class ScheduledWorld(World):
     def _was_moved_before_the_restore(self, earlier_id, minute):
         """The backup has a tick at 14:00, a lost deployment ran it at 02:00, and the ledger is restored at 09:00.
 
-        Nothing in the ledger says that the period has run, so the restore guide leaves this case to the operator.
+        Only the code with the tick at 02:00 can tell the ledger that the period may have run. So the repeat is excused
+        only if other code has been live since the restore.
         """
-        return earlier_id not in self._known_ids and _minute_of(earlier_id) * 60 <= self._held_s < minute * 60
+        earlier_minute = _minute_of(earlier_id)
+        expressions = {release.expression for release in self.live_releases(since_s=self._restored_s)}
+        has_other_code = any(each and not each.ticks_at(earlier_minute) for each in expressions)
+        is_lost = earlier_id not in self._known_ids and earlier_minute * 60 <= self._held_s < minute * 60
+        return is_lost and has_other_code
 
     def check_periods(self, *, catches_up):
         """Call this after the last deployment, which removes the schedule."""
