@@ -46,7 +46,9 @@ def is_undo_only(step: StepPlan, action: Intent) -> bool:
     A child refunds a payment from before its start, and rolls back. A new child would ship the goods without it.
     """
     child = step.action.child
-    return isinstance(step.form, UndoOnlyPlan) or (child is not None and child.has_undo_only and action.attempt > 0)
+    if child is None:
+        return isinstance(step.form, UndoOnlyPlan)
+    return any(child.has_undo_only or attempt.child_has_undo_only for attempt in action.attempts)
 
 
 def has_running_call(view: SagaRows, name: StepName) -> bool:

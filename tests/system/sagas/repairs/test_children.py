@@ -38,13 +38,36 @@ async def parent(saga: RunningSaga, details: Trip) -> None:
     await saga.pivot("rental", prepaid(details))
 
 
+@agency.saga(timeout=HOUR)
+async def broker(saga: RunningSaga, details: Trip) -> None:
+    await saga.pivot("rental", prepaid(details))
+
+
+@agency.saga(timeout=HOUR)
+async def reseller(saga: RunningSaga, details: Trip) -> None:
+    await saga.pivot("rental", broker(details))
+
+
+@agency.saga(**REPAIR)
+async def ancestor(saga: RunningSaga, details: Trip) -> None:
+    await saga.pivot("rental", reseller(details))
+
+
+declared_ancestor = Saga("declared_ancestor", input=Trip, **REPAIR)
+declared_ancestor.pivot("rental", broker(Trip()))
+
+
 @agency.saga(timeout=2 * HOUR)
 async def hurried(saga: RunningSaga) -> None:
     await saga.call("hat", book("hat"))
     await saga.call("trip", trip(Trip()), compensation=ship("the trip back"))
 
 
-@pytest.mark.parametrize("saga", [parent, declared_parent], ids=["function", "declared"])
+@pytest.mark.parametrize(
+    "saga",
+    [parent, declared_parent, ancestor, declared_ancestor],
+    ids=["function", "declared", "function above functions", "declared above a function"],
+)
 @rehearsed(agency)
 async def test_no_retry_repeats_a_child_that_has_undone_work_from_before_its_start(rehearsal, saga):
     """S3: the new child would commit, although the deposit has gone back."""
