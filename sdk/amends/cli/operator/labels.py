@@ -178,10 +178,10 @@ def role_of(intent: Intent) -> str:
     return "reply" if is_reply(intent) else enum_word(Direction.DESCRIPTOR, intent.direction).lower()
 
 
-def state_note(intent: Intent) -> str:
-    """Return an intent's state in lower case, in words that suit its role."""
+def state_note(intent: Intent, *, is_rewinding: bool = False) -> str:
+    """Return an intent's state in lower case, in words that suit its role. A rewind keeps a function's run parked."""
     if intent.state == Intent.STATE_PARKED:
-        return "needs an operator"
+        return "waits for the undo" if is_rewinding and is_launch(intent) else "needs an operator"
     note = _STATE_NOTES.get((role_of(intent), intent.state))
     return note or intent_state(intent).lower().replace("_", " ")
 

@@ -400,7 +400,15 @@ def timeline(saga: Saga, now: int, summary: Summary | None = None) -> Timeline:
     end = max([*known, now]) if extends_to_now else max(known)
     begin = min([*known, end])
     lanes = lanes_of(summary or Summary(tuple(saga.intents), tuple(saga.dead_letters)), end)
+    if saga.rewinding_steps:
+        lanes = map(_during_rewind, lanes)
     return Timeline(tuple(lanes), tuple(_node_changes(saga)), begin, end)
+
+
+def _during_rewind(lane: Lane) -> Lane:
+    if lane.intent is None or lane.note != state_note(lane.intent):
+        return lane
+    return replace(lane, note=state_note(lane.intent, is_rewinding=True))
 
 
 def _is_active(saga: Saga) -> bool:

@@ -7,6 +7,8 @@ from datetime import timedelta
 import pytest
 
 from amends import AmendsError, Compensated, RunningSaga, Saga, SagaIdInUseError, Service
+from amends.cli.operator.summary import summarize
+from amends.cli.operator.timeline import timeline
 from amends.v1.operator_service_pb2 import ListAuditEntriesRequest, PurgeSagaRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from tests.system.sagas.repairs.trips import (
@@ -293,3 +295,20 @@ async def test_validate_only_says_what_would_happen_and_changes_nothing(rehearsa
     assert response.repeated_steps == ["room", "car", "pay"]
     assert before.rewind_allowed
     assert (await shown(rehearsal)).write_count == before.write_count
+
+
+@rehearsed()
+async def test_a_function_needs_no_operator_while_its_steps_are_undone(rehearsal):
+    def notes(saga):
+        return [lane.note for lane in timeline(saga, 0, summarize(saga)).lanes]
+
+    await start_and_stop(rehearsal, trip(Trip()), "refuse pay")
+    assert "needs an operator" in notes(await shown(rehearsal))
+
+    trouble.add("down cancel car")
+    await retry(rehearsal, from_steps=["car"])
+    await asyncio.sleep(1)
+
+    rewinding = notes(await shown(rehearsal))
+    assert "needs an operator" not in rewinding
+    assert "waits for the undo" in rewinding
