@@ -58,7 +58,7 @@ class Office:
         schedule = cron and Schedule(cron, "UTC", for_each=None if self.keys is None else tenants, **options)
         if cron and self.keys is None:
 
-            @books.saga(timeout=30 * DAY, schedule=schedule)
+            @books.saga(timeout=30 * DAY, schedule=schedule, repair_timeout=repair_timeout)
             async def settle(saga: RunningSaga, tick: datetime) -> None:
                 await work(saga, "", tick)
         else:

@@ -7,7 +7,10 @@ from functools import partial
 import pytest
 
 from amends import RunningSaga, Schedule, Service
+from amends.cli.operator.schedules import key_counts, period_state
 from amends.testing import Rehearsal
+from amends_coordinator.ledger.memory.store import MemoryAccess
+from amends_coordinator.ports.ledger import UnreadableSagaError
 from tests.coordinator.schedules.office import DAY, HOUR, office
 from tests.support.virtual_time import on_virtual_time
 
@@ -132,3 +135,36 @@ async def test_second_tick_in_an_hour_of_spring_gets_the_id_of_its_minute():
 
         ids = [saga_id.partition("T")[2] for saga_id in rehearsal._store.records]
         assert ids == ["00Z", "01Z", "0130Z", "02Z"]
+
+
+@within_a_week
+async def test_stopped_period_counts_as_failed():
+    async with office(repair_timeout=DAY) as books:
+        books.failing.add("+1")
+        await books.until(2.5)
+
+        committed, stopped = (await books.status()).recent_periods
+        assert (period_state(committed), period_state(stopped)) == ("COMMITTED", "FAILED")
+        assert not key_counts(stopped)
+
+
+@within_a_week
+async def test_period_without_overlap_waits_for_an_unreadable_saga(monkeypatch):
+    readable = MemoryAccess._readable
+
+    def fail_for_the_first(store, stored):
+        if stored.saga.id.endswith("T01Z"):
+            raise UnreadableSagaError("its row is damaged")
+        return readable(store, stored)
+
+    async with office(overlap=False) as books:
+        books.durations["+1"] = 1.7 * HOUR
+        await books.until(1.5)
+        with monkeypatch.context() as patch:
+            patch.setattr(MemoryAccess, "_readable", fail_for_the_first)
+            await books.until(2.5)
+            assert books.told() == "+1"
+            assert 1 not in await books.missed_hours()
+
+        await books.until(2.9)
+        assert books.told() == "+1 -1 +2 -2"

@@ -37,9 +37,11 @@ def period_state(period: SchedulePeriod) -> str:
 
 def key_counts(period: SchedulePeriod) -> str:
     """Sum up the keys of a period of `for_each`, as in "1 of 4 failed". Empty for any other period."""
+    if not period.key_count:
+        return ""
     if period.failed_count:
         return f"{period.failed_count:,} of {period.key_count:,} failed"
-    return f"{period.committed_count:,} of {period.key_count:,} committed" if period.key_count else ""
+    return f"{period.committed_count:,} of {period.key_count:,} committed"
 
 
 async def find_schedule(api: Connection, name: str, key: str | None) -> ScheduleStatus:

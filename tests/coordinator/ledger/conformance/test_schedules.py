@@ -122,3 +122,10 @@ async def test_sagas_of_keys_are_counted_by_period_and_state(ledger):
     counts = await ledger.count_key_sagas(DEFINITION.name, ["day-1", "day-2"])
     assert counts == {("day-1", SagaState.RUNNING, False): 2, ("day-2", SagaState.RUNNING, False): 1}
     assert not await ledger.count_key_sagas("other", ["day-1"])
+
+
+async def test_states_of_periods_leave_out_missing_sagas(ledger):
+    await ledger.start(new(saga("day-1")))
+
+    assert await ledger.period_states(["day-1", "day-2"]) == {"day-1": (SagaState.RUNNING, False)}
+    assert await ledger.period_states([]) == {}

@@ -246,6 +246,7 @@ CALLS = {
     "wake_schedules": lambda ledger: ledger.wake_schedules(after(1)),
     "restored_time": lambda ledger: ledger.restored_time(),
     "registered_versions": lambda ledger: ledger.registered_versions(DEFINITION.name),
+    "period_states": lambda ledger: ledger.period_states(["new"]),
     "count_key_sagas": lambda ledger: ledger.count_key_sagas(DEFINITION.name, ["digest-2027-01-08"]),
 }
 MEMBERSHIP = {"open", "close", "cluster", "fence"}
