@@ -222,7 +222,10 @@ def test_cause_decides_for_the_saga_and_its_ancestors(case, depth):
                 assert saga.state == saga_pb2.Saga.STATE_COMPENSATED
                 assert case.reason in ("", saga.failure.reason)
                 assert saga.given_up == in_list[saga_id].given_up == case.given_up
-            assert await listed(client, given_up=True) == (set(saga_ids) if case.given_up else set())
+            assert await listed(client, given_up=True) == ({"order"} if case.given_up else set())
+            for saga_id, declared in zip(saga_ids, reversed(sagas), strict=True):
+                found = await listed(client, given_up=True, definition=declared.name)
+                assert found == ({saga_id} if case.given_up else set())
             assert await listed(client, failure_reason=saga.failure.reason) == set(saga_ids)
             assert await listed(client, failure_step="go") == set(saga_ids[:-1])
             assert await listed(client, failure_step="pay" if saga.failure.step else "-") == {saga_ids[-1]}
