@@ -153,6 +153,7 @@ class ClientStream[ItemT, ResultT, FrameT](abc.ABC):
         is_open: Whether the handshake succeeded and the stream takes new requests.
         supported: False if the server lacks the RPC or the frame version.
         finished: Whether this end closed the stream after it had received every result.
+        timed_out: Whether the server's first frame came too late.
         error: The status that ended the stream, if it was not OK.
         received_s: When the last frame arrived, on the loop's clock.
     """
@@ -161,6 +162,7 @@ class ClientStream[ItemT, ResultT, FrameT](abc.ABC):
         self.is_open = False
         self.supported = True
         self.finished = False
+        self.timed_out = False
         self.error: grpc.aio.AioRpcError | None = None
 
         self._loop = asyncio.get_running_loop()
@@ -276,7 +278,7 @@ class ClientStream[ItemT, ResultT, FrameT](abc.ABC):
             # gRPC also reports a proxy's HTTP 404 as UNIMPLEMENTED.
             self.supported = error.code() is not grpc.StatusCode.UNIMPLEMENTED or "status: 404" in str(error.details())
         except TimeoutError:
-            pass
+            self.timed_out = True
         finally:
             self._deadlines.stop()
             try:

@@ -42,13 +42,20 @@ from amends._warnings.emitting import emit
 from amends._warnings.entries.steps import NO_CAPACITY
 from amends.errors import CredentialsError
 from amends.participant._code_check import log_incompatibilities
-from amends.v1.registry_service_pb2 import DeregisterParticipantRequest, ParticipantInstance, RegisterParticipantRequest
+from amends.v1.registry_service_pb2 import (
+    DeregisterParticipantRequest,
+    ParticipantInstance,
+    RegisterParticipantRequest,
+    RegisterParticipantResponse,
+)
 from amends.v1.registry_service_pb2_grpc import RegistryServiceStub
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 
 log = logging.getLogger("amends.participant")
 
 CALL_TIMEOUT_S = 5.0
+MAX_CALL_TIMEOUT_S = 20.0
+"""An attempt gets twice the time of the last. A node that is short of CPU would otherwise never finish a renewal."""
 DEREGISTER_TIMEOUT_S = 1.0
 DEFAULT_LEASE_S = 30.0
 MIN_RENEWAL_S = 0.05
@@ -273,6 +280,7 @@ class Registration:
         self._registry = RegistryServiceStub(self._channel.for_stubs())
         self._sagas = SagaServiceStub(self._channel.for_stubs())
         self._disconnected = asyncio.Event()
+        self._timeout_s = CALL_TIMEOUT_S
         self._last_code: grpc.StatusCode | None = None
         self._warned: set[tuple[grpc.StatusCode, str]] = set()  # since the last success; nodes can fail differently
 
@@ -322,11 +330,7 @@ class Registration:
         while True:
             self._disconnected.clear()
             try:
-                if self._last_code is not grpc.StatusCode.OK:  # After an error, another node may answer.
-                    await require_current_node(self._sagas, CALL_TIMEOUT_S)
-                response = require_response(
-                    await self._registry.RegisterParticipant(self._request, timeout=CALL_TIMEOUT_S)
-                )
+                response = await self._register()
             except grpc.aio.AioRpcError as error:
                 self._on_error(error)
                 await self._fail_over()
@@ -347,6 +351,16 @@ class Registration:
                     # A lost connection causes an early renewal, but a proxy may disconnect after every call.
                     await asyncio.sleep(RECONNECT_RENEWAL_S)
                     await self._disconnected.wait()
+
+    async def _register(self) -> RegisterParticipantResponse:
+        now = asyncio.get_running_loop().time
+        began_s = now()
+        try:
+            if self._last_code is not grpc.StatusCode.OK:  # After an error, another node may answer.
+                await require_current_node(self._sagas, self._timeout_s)
+            return require_response(await self._registry.RegisterParticipant(self._request, timeout=self._timeout_s))
+        finally:
+            self._timeout_s = min(max(2 * (now() - began_s), CALL_TIMEOUT_S), MAX_CALL_TIMEOUT_S)
 
     def _check_code(self) -> None:
         """Start the check in the background, once. Repeat it if a failover has cancelled its call."""

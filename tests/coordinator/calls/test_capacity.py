@@ -3,9 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec import structs
 
 from amends._network.ramp import FREE_CALLS, RAMP_CALLS, STARVED_CALLS
 from amends_coordinator.core.model.answer import AttemptResult
+from amends_coordinator.core.model.growing_saga import LAUNCH
 from amends_coordinator.core.model.states import Outcome
 from amends_coordinator.ports.participants import CallRequest
 from tests.support.participant.attempts import Caller, caller_of
@@ -148,6 +150,23 @@ async def test_burst_grows_by_one_ramp_per_round_trip() -> None:
         assert desk.pings >= 4
         desk.gate.set()
         assert {answer.outcome for answer in await calls} == {Outcome.SUCCEEDED}
+
+
+async def test_slow_refusal_of_a_launch_does_not_spread_calls() -> None:
+    """The worker may have held the launch because the node is slow."""
+    directory = Directory()
+    count = 4 * STARVED_CALLS
+    async with listening(BlockingServer(is_starved=True)) as desk, caller_of(directory) as participants:
+        directory.add("a", desk.address, capacity=0)
+        made = calls(participants, structs.replace(request("first", service="desk.Limited"), step=LAUNCH))
+        await eventually(lambda: desk.has_begun(1), what="the launch that was turned away")
+        earlier_pings = desk.pings
+
+        made += calls(participants, *(request(f"s{number}") for number in range(count)))
+        await eventually(lambda: desk.has_begun(1 + count), what="every call")
+        assert desk.pings == earlier_pings
+        desk.gate.set()
+        await asyncio.gather(*made)
 
 
 async def test_slow_turn_away_spreads_the_calls_of_every_method() -> None:

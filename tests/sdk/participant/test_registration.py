@@ -165,6 +165,22 @@ async def test_failed_registration_is_retried() -> None:
             await server.announced()
 
 
+class SlowRegistry(Registry):
+    """Finishes a registration only if its deadline is over a second away."""
+
+    async def RegisterParticipant(self, request, context):
+        if context.time_remaining() < 1:
+            await asyncio.Event().wait()
+        return await super().RegisterParticipant(request, context)
+
+
+@pytest.mark.slow
+async def test_registration_gets_the_time_that_a_slow_node_needs(monkeypatch) -> None:
+    monkeypatch.setattr("amends.participant.registration.CALL_TIMEOUT_S", 0.2)
+    async with serving_registry(registry := SlowRegistry()) as port, inventory(port):
+        assert (await registry.next_registered()).name == "inventory"
+
+
 @pytest.mark.invariant("L2")
 async def test_a_descriptor_conflict_ends_serving() -> None:
     registry = Registry()
