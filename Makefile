@@ -203,7 +203,7 @@ chaos: $(VENV)/.ready ## Kill nodes, participants and PostgreSQL under load, the
 	@$(RUN)/python -m tests.verification.chaos $(ARGS)
 
 .PHONY: soak
-soak: $(VENV)/.ready ## Run bursts of sagas on default settings, and count repeated work (minutes; ARGS=--short, --functions for only saga functions, --backlog for a long queue, --contention for deadlocks, or --memory for leaks)
+soak: $(VENV)/.ready ## Run bursts of sagas on default settings, and count repeated work (minutes; ARGS=--short, --functions for only saga functions, --backlog for a long queue, --contention for deadlocks, --starvation for a lack of CPU, or --memory for leaks)
 	@$(RUN)/python -m tests.verification.soak $(ARGS)
 
 .PHONY: fault-matrix

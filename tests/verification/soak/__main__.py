@@ -16,7 +16,7 @@ import psutil
 
 from tests.support.processes import CHECKOUT, spawn_async
 from tests.support.scenarios.processes import Process
-from tests.verification.soak import backlog, contention, functions, memory
+from tests.verification.soak import backlog, contention, functions, memory, starvation
 from tests.verification.soak.application import API_RATE
 from tests.verification.soak.audit import audit
 
@@ -109,6 +109,7 @@ if __name__ == "__main__":
     parser.add_argument("--memory", action="store_true", help="run 300,000 mixed sagas, and look for a memory leak")
     parser.add_argument("--contention", action="store_true", help="run transfers that deadlock on PostgreSQL")
     parser.add_argument("--functions", action="store_true", help="run only the bursts of saga functions")
+    parser.add_argument("--starvation", action="store_true", help="starve the worker, the node and PostgreSQL")
     options = parser.parse_args()
     for variable in [name for name in os.environ if name.startswith(("AMENDS_", "OTEL_"))]:
         del os.environ[variable]
@@ -120,6 +121,8 @@ if __name__ == "__main__":
         run = functions.main(DATA / "functions", short=options.short)
     elif options.contention:
         run = contention.main(DATA / "contention", short=options.short)
+    elif options.starvation:
+        run = starvation.main(DATA / "starvation", short=options.short)
     else:
         run = main(short=options.short)
     sys.exit(asyncio.run(run))
