@@ -8,6 +8,7 @@ failures in a row end the run, and the remaining sagas stay as they are.
 import asyncio
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from copy import deepcopy
 
 import grpc
@@ -27,6 +28,7 @@ MAX_FAILURES = 3
 """So many sagas in a row may fail again. One would be too few, because a saga may fail for a reason of its own."""
 OUTCOME_WAIT_S = 30.0
 POLL_S = 0.2
+LONGEST_POLL_S = 3.0
 STILL_FAILING = "STILL_FAILING"
 SHOWN_STEPS = 50
 
@@ -109,8 +111,8 @@ class BulkRetry(RateLimitedRun):
             return None
 
         attempt_counts = {call.idempotency_key: call.attempt_count for call in before.intents}
-        for _ in range(round(OUTCOME_WAIT_S / POLL_S)):
-            await asyncio.sleep(POLL_S)
+        for delay_s in _poll_delays_s():
+            await asyncio.sleep(delay_s)
             saga = await self._read(before.saga_id)
             if saga.stopped and not saga.rewinding_steps:
                 return _still_failing(saga.dead_letters[-1].last_error)
@@ -132,6 +134,15 @@ class BulkRetry(RateLimitedRun):
             if not is_open and not any(map(is_failing, calls)):
                 return None
         return _still_failing(f"no outcome within {OUTCOME_WAIT_S:g} s")
+
+
+def _poll_delays_s() -> Iterator[float]:
+    """Double the wait at each poll. Many polls of a busy node would take its CPU from the sagas that they await."""
+    waited_s = 0.0
+    while waited_s < OUTCOME_WAIT_S:
+        delay_s = min(waited_s + POLL_S, LONGEST_POLL_S)
+        yield delay_s
+        waited_s += delay_s
 
 
 def _is_repeating(before: Saga, saga: Saga, steps: set[str]) -> bool:

@@ -242,7 +242,7 @@ class _PageSearch:
             time_check=self._time_check,
         )
         values = {**scan.values, **bounds.values, "size": size, "skipped": skipped}
-        return [(created_time, saga_id) for created_time, saga_id in self._connection.execute(statement, values)]
+        return [(created_time, saga_id) for created_time, saga_id in self._connection.execute(statement, values).all()]
 
     def _hits(self, scan: IndexScan, bounds: _Bounds, size: int, others: Sequence[QueryPlan]) -> Iterator[_Hit]:
         remaining = self._remaining(scan)
