@@ -9,6 +9,8 @@ import pytest
 from amends import RunningSaga, Service
 from amends.testing import Rehearsal, StuckError, run
 from amends.testing._runtime import virtual_time
+from amends_coordinator.core.index.progress import SagaIndex
+from amends_coordinator.ledger.memory import store
 
 pytestmark = pytest.mark.virtual_time
 
@@ -26,6 +28,17 @@ async def work(number: int) -> None:
 @shop.saga(timeout=HOUR)
 async def line(saga: RunningSaga, number: int) -> None:
     await saga.pivot(work(number))
+
+
+@shop.saga(timeout=HOUR)
+async def empty_line(saga: RunningSaga, number: int) -> None:
+    pass
+
+
+@shop.saga(timeout=HOUR)
+async def order(saga: RunningSaga, line_count: int) -> None:
+    for number in range(line_count):
+        await saga.retriable(empty_line(number))
 
 
 @pytest.fixture
@@ -56,3 +69,23 @@ def test_a_loop_that_only_repeats_a_start_is_stuck():
 
     with pytest.raises(StuckError, match="was paused"):
         run(main)
+
+
+def test_report_of_a_child_does_not_index_its_whole_parent_again(monkeypatch):
+    monkeypatch.setattr(store, "MIN_INDEXED_INTENTS", 4)
+    update = SagaIndex.update
+    sizes = []
+
+    def counting(index, view, changed):
+        sizes.append(len(changed))
+        update(index, view, changed)
+
+    async def main():
+        async with Rehearsal({"shop": [shop]}) as rehearsal:
+            await rehearsal.client.run(order(12))
+            return await rehearsal.client.count()
+
+    monkeypatch.setattr(SagaIndex, "update", counting)
+
+    assert run(main).committed == 13
+    assert max(sizes) <= 4
