@@ -11,13 +11,12 @@ from datetime import timedelta
 from pathlib import Path
 
 from amends import ParticipantServer, RunningSaga, SagaClient, Service, Signal
-from benchmarks.fill import create_ledger, engine_of
+from benchmarks.fill import create_ledger, fill_keys
 from benchmarks.measuring import Figures, publish
 from benchmarks.scratch import scratch
 from benchmarks.testbed import Testbed, has_postgres
 
 HOLDER_COUNT = 1_000
-DIGESTS = {"sqlite": "lower(hex(randomblob(16)))", "postgresql": "md5(id || n)"}
 
 service = Service("keys.Parcels", barrier=False)
 scan = Signal("scan", str)
@@ -26,18 +25,6 @@ scan = Signal("scan", str)
 @service.saga(timeout=timedelta(hours=1), signals=[scan])
 async def parcel(saga: RunningSaga, key: str) -> str:
     return (await saga.receive(scan, key=key)).value
-
-
-def fill_keys(url: str, database: str, key_count: int) -> None:
-    """Give each saga of the ledger an equal share of random keys."""
-    share = key_count // HOLDER_COUNT
-    with engine_of(url) as engine, engine.connect() as connection:
-        connection.exec_driver_sql(f"""
-            INSERT INTO amends_signal_key (digest, saga_id)
-            WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {share})
-            SELECT {DIGESTS[database]}, id FROM saga CROSS JOIN numbers ORDER BY 1""")
-        if database == "postgresql":
-            connection.exec_driver_sql("VACUUM ANALYZE amends_signal_key")
 
 
 async def timed_ms(call: Awaitable[object]) -> float:
@@ -68,7 +55,7 @@ async def measure(database: str, key_count: int, round_count: int) -> Figures:
         testbed = Testbed(stack, Path(folder))
         url = testbed.database() if database == "postgresql" else f"sqlite:///{folder}/ledger.db"
         await create_ledger(url, HOLDER_COUNT)
-        fill_keys(url, database, key_count)
+        fill_keys(url, key_count // HOLDER_COUNT)
         node = await testbed.node(LEDGER_URL=url)
 
         server = ParticipantServer("parcels", coordinator=node.process.address)

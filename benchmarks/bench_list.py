@@ -1,6 +1,7 @@
 """`make bench-list`: median times of `ListSagas` and console pages with a million sagas, on both databases.
 
 Each filter runs alone and combined with state and time. The SQLite file is cached in `.bench`; PostgreSQL is temporary.
+`--operations` measures counts, bulk commands, schedules and searches by key instead, on temporary ledgers.
 """
 
 import argparse
@@ -8,9 +9,10 @@ import asyncio
 import re
 import statistics
 import sys
+import tempfile
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import grpc
 import httpx
@@ -20,8 +22,10 @@ from amends.cli.console.server import serve_console
 from amends.v1.saga_service_pb2 import GetSagaDefinitionRequest, ListSagasRequest
 from amends.v1.saga_service_pb2_grpc import SagaServiceStub
 from benchmarks import list_queries
-from benchmarks.fill import cached_sqlite, create_ledger, served
+from benchmarks.fill import cached_sqlite, create_ledger, fill_keys, served
 from benchmarks.measuring import progress
+from benchmarks.operations import time_operations
+from benchmarks.scratch import scratch
 from tests.support.postgres import NOT_TESTED, PostgresServer, find_package
 
 PAGES = {
@@ -123,6 +127,21 @@ async def measure_postgresql(count: int, repeats: int, only: str) -> Figures:
 ON = {"sqlite": measure_sqlite, "postgresql": measure_postgresql}
 
 
+async def print_operations(database: str, count: int, size: int) -> None:
+    """The commands change the ledger, so the cached file cannot serve."""
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=scratch()))
+        url = f"sqlite:///{folder}/ledger.db" if database == "sqlite" else stack.enter_context(server())
+        if url is None:
+            return
+        await create_ledger(url, count)
+        fill_keys(url, 1)
+        async with served(url) as address:
+            figures = await time_operations(address, size)
+    for name, cpu_ms in figures.items():
+        print(f"{name}_{database}_cpu_ms={cpu_ms:.0f}")
+
+
 def main() -> int:
     """Measure and print. Return 1 if a query is far too slow."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -130,7 +149,14 @@ def main() -> int:
     parser.add_argument("--repeats", type=int, default=7, help="requests per query (default 7)")
     parser.add_argument("--databases", nargs="+", choices=ON, default=list(ON), help="which (default both)")
     parser.add_argument("--only", default="", help="a regular expression for the names of queries (default all)")
+    parser.add_argument("--operations", action="store_true", help="measure counts, bulk commands, schedules and keys")
+    parser.add_argument("--size", type=int, default=500, help="sagas or schedules per bulk operation (default 500)")
     options = parser.parse_args()
+    if options.operations:
+        for database in options.databases:
+            asyncio.run(print_operations(database, options.sagas, options.size))
+        return 0
+
     worst, worst_page, filters = 0.0, 0.0, 0
     for database in options.databases:
         figures, pages = asyncio.run(ON[database](options.sagas, options.repeats, options.only))

@@ -41,6 +41,7 @@ class _Sqlite:
     instant = "datetime(({0}) / 1000000, 'unixepoch') || printf('.%06d', ({0}) % 1000000)".format
     hex = "printf('%0{1}x', {0})".format
     blob = "CAST({} AS BLOB)".format
+    digest = "lower(hex(randomblob(16)))"
 
 
 class _Postgresql:
@@ -49,6 +50,7 @@ class _Postgresql:
     instant = "to_timestamp(({}) / 1e6)".format
     hex = "lpad(to_hex({0}), {1}, '0')".format
     blob = "convert_to({}, 'UTF8')".format
+    digest = "md5(id || n)"
 
 
 def _seed(sql: type[_Sqlite | _Postgresql], count: int, end_us: int) -> str:
@@ -155,6 +157,18 @@ def fill(url: str, count: int, *, intents: bool = False) -> None:
             index.create(connection)
         connection.execute(text(sql.finish)).close()
     progress(f"filled {count:,} sagas in {time.monotonic() - began_s:.1f} s")
+
+
+def fill_keys(url: str, per_saga: int) -> None:
+    """Give each saga of a ledger random keys of signals."""
+    sql = _Postgresql if url.startswith("postgresql") else _Sqlite
+    with engine_of(url) as engine, engine.connect() as connection:
+        connection.exec_driver_sql(f"""
+            INSERT INTO amends_signal_key (digest, saga_id)
+            WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {per_saga})
+            SELECT {sql.digest}, id FROM saga CROSS JOIN numbers ORDER BY 1""")
+        if sql is _Postgresql:
+            connection.exec_driver_sql("VACUUM ANALYZE amends_signal_key")
 
 
 def _definition(name: str, version: int) -> Saga[ScenarioInput, None]:

@@ -22,6 +22,7 @@ from amends_coordinator.ledger.sql.read.reads import PlanCache
 from amends_coordinator.ledger.sql.sqlite.dialect import SqliteDialect
 from amends_coordinator.ledger.sql.write.tasks import put_definition
 from amends_coordinator.ports.ledger.filters import SagaFilter, ServedBy, Span
+from benchmarks.bench_list import print_operations
 from benchmarks.fill import DAY_US, NAMES, VERSIONS, fill
 from tests.support.ledger.files import empty_ledger
 from tests.support.ledger.sagas import plan_of
@@ -208,3 +209,12 @@ def test_lists_of_a_bigger_database_cost_no_more(postgres_ledger: str, ledger_da
     small = visits_on(ledger_databases.server.url(other), SMALL)
     ledger_databases.give_back(other)
     assert grown(small, visits_on(postgres_ledger, BIG), spare=150) == {}
+
+
+@pytest.mark.exhaustive
+async def test_operations_run_through_each_interface(capsys: pytest.CaptureFixture[str]) -> None:
+    await print_operations("sqlite", count=500, size=3)
+
+    figures = dict(line.split("=") for line in capsys.readouterr().out.splitlines())
+    for interface in ("client", "cli", "console"):
+        assert float(figures[f"count_orders_{interface}_sqlite_cpu_ms"]) > 0
