@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, date, datetime, timedelta
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -224,9 +225,10 @@ async def measure_customers(sizes: Sequence[int], due_count: int, idle_s: float)
         worker = await cluster.start_worker()
         first = await put_first_customer(cluster)
 
-        for size in sorted(sizes):
+        # Counting the rows here would spoil the figure, because an idle session reports its reads ten seconds late.
+        for previous_size, size in pairwise([1, *sorted(sizes)]):
             progress(f"an idle node with {size} schedules")
-            numbers = range(count(cluster.ledger, "amends_schedule"), size)
+            numbers = range(previous_size, size)
             add_customers(cluster.ledger, first, ((f"idle-{number}", distant_tick(number)) for number in numbers))
             cost = await idle_cost(cluster.ledger, node, idle_s)
             figures |= {f"idle_{name}_{size}": value for name, value in cost.items()}

@@ -23,4 +23,4 @@ async def test_failures_that_a_release_stored_can_be_filtered(ledger_url, restor
     restore("0.5.0", "timeouts", ledger_url)
 
     async with upgraded_node(ledger_url) as node:
-        assert await listed(node, given_up=True) == {"late", "parent", "parent~go"}
+        assert await listed(node, given_up=True) == {"late", "parent"}

@@ -81,7 +81,7 @@ async def test_merged_signals_need_no_read_of_the_other_rows(tmp_path, monkeypat
     """S11: the rows that a load takes from memory equal the stored ones, also after a resent write."""
     decoded = []
     merges = []
-    decode_intent = decode._intent
+    decode_intent = decode.intent
     append_command = SqlLedger.append_command
 
     async def merging(ledger, write, audit):
@@ -104,7 +104,7 @@ async def test_merged_signals_need_no_read_of_the_other_rows(tmp_path, monkeypat
         for guest in GUESTS[:MIN_INTENTS]:
             await handle.signal(buy, guest, event_id=guest)
 
-        monkeypatch.setattr(decode, "_intent", lambda row: decoded.append(row) or decode_intent(row))
+        monkeypatch.setattr(decode, "intent", lambda row: decoded.append(row) or decode_intent(row))
         for guest in GUESTS[-count:]:
             await handle.signal(buy, guest, event_id=guest)
         assert len(decoded) <= 200  # A load may overtake the reply to a write, and then reads every row.
