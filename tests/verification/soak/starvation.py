@@ -48,7 +48,7 @@ IN_FLIGHT = 64
 RUNNING_SHARE = 0.1
 MEAN_STOPS_S = (0.2, 2.0, 8.0)
 ROUND_S = 20
-SHORT_STOPS_S = (0.2, 0.2, 0.2, 0.9, 5.5)
+SHORT_STOPS_S = (0.2, 0.2, 0.2, 5.3)
 SEED = 1
 
 type Freezer = Callable[[], AbstractContextManager[None]]
