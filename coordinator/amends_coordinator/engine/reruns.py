@@ -10,11 +10,17 @@ from amends_coordinator.ports.ledger import Ledger, StoredSaga, UnreadableSagaEr
 
 
 async def latest_run(ledger: Ledger, stored: StoredSaga) -> StoredSaga:
-    """Return the outline of the last rerun that descends from a saga, or else the saga itself."""
+    """Return the last rerun that descends from a saga, or else the saga itself.
+
+    A rerun has its intents only past its point of no return, where they decide an abort. Before that, an unreadable
+    intent must not fail the abort.
+    """
     latest = stored
     while rerun := await _rerun_of(ledger, latest.saga):
         latest = rerun
-    return stored if latest is stored else await ledger.load_outline(latest.saga.id) or latest
+    if latest is stored or not latest.saga.point_of_no_return_passed:
+        return latest
+    return await ledger.load_outline(latest.saga.id) or latest
 
 
 async def rerun_states(ledger: Ledger, sagas: Sequence[Saga]) -> dict[SagaId, SagaState]:

@@ -386,6 +386,15 @@ async def test_an_unreadable_rerun_does_not_hide_its_original(client, operator, 
     assert (await refused(operator.rerun("o-1"))).reason == "SAGA_UNREADABLE"
 
 
+async def test_an_abort_reaches_a_rerun_whose_intents_are_unreadable(client, operator, tmp_path):
+    await roll_back(client, "o-1")
+    await operator.rerun("o-1")
+    await outcome(client, "o-1~re-run")
+    await asyncio.to_thread(sql, tmp_path, "UPDATE intent SET attempts = '[1]' WHERE saga_id <> 'o-1'")
+
+    assert (await client.abort("o-1", "cancelled")).abort_requested
+
+
 @pytest.mark.parametrize("settings", [{"retention_s": 20, "delete_after_s": 3_600}])
 async def test_retention_of_the_original(client, operator, tmp_path, settings):
     async def age(column, saga_ids):
