@@ -8,6 +8,7 @@ from amends_coordinator.core.explanations.assumptions import (
     MAX_ASSUMPTIONS,
     Assumption,
     explain_assumptions,
+    was_restored,
     with_assumption,
 )
 from amends_coordinator.core.model.events import Delivered
@@ -29,6 +30,15 @@ def test_steps_beyond_the_limit_are_reported_as_unrecorded():
         saga = with_assumption(saga, Assumption.APPLIED_ONCE, item)
 
     assert explain_assumptions(saga) == [(items[:MAX_ASSUMPTIONS], Assumption.APPLIED_ONCE.value), UNRECORDED]
+
+
+def test_a_restore_is_recorded_beyond_the_limit():
+    """An abort would otherwise withdraw a queued pivot that may have run after the backup."""
+    saga = saga_of(step("pay"))
+    for index in range(MAX_ASSUMPTIONS):
+        saga = with_assumption(saga, Assumption.APPLIED_ONCE, f"pay.{index}")
+
+    assert was_restored(with_assumption(saga, Assumption.NOTHING_LOST_IN_RESTORE))
 
 
 @pytest.mark.parametrize("links", [None, Links(assumptions=(("OF_A_NEWER_RELEASE", ""),))])
