@@ -13,7 +13,7 @@ The run fails unless every saga commits. These figures depend on the machine, an
 * `p99_s`: the latency that only the slowest 1% exceed.
 * `drain_s`: how long the last sagas needed once the process ran freely again.
 * `repeated_calls`, `repeated_launches`: the attempts after the first. A function is also launched again if it has
-  suspended for a slow step.
+  suspended for a slow step. A call that its worker turns away is taken back, and so is not counted.
 * `p99_ratio`: the functions' `p99_s` divided by that of the declared sagas, in the worst round. The aim is at most 2.
 """
 
