@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from amends_coordinator.core import guards
 from amends_coordinator.core.explanations.assumptions import was_restored
 from amends_coordinator.core.model.ids import Instant
-from amends_coordinator.core.model.saga import Failure, Saga
+from amends_coordinator.core.model.saga import Failure, Intent, Saga
 from amends_coordinator.core.model.states import ACTION, SagaState, StepKind
 
 
@@ -79,12 +79,26 @@ def pivot_admits_abort(saga: Saga) -> bool:
     """
     if saga.session is not None:
         return guards.may_defer_abort(saga)
-    if saga.state is not SagaState.RUNNING or not saga.point_of_no_return_passed:
+    pivot = _deciding_pivot(saga)
+    return pivot is not None and guards.pivot_has_not_run(pivot, was_restored(saga))
+
+
+def may_soon_admit_abort(saga: Saga) -> bool:
+    """Whether a declared saga is retrying a pivot that has had no effect so far, as it does while a service is down."""
+    pivot = _deciding_pivot(saga)
+    if pivot is None or pivot.is_child or pivot.unsettled or was_restored(saga):
         return False
+    return pivot.in_flight and pivot.attempt > 1
+
+
+def _deciding_pivot(saga: Saga) -> Intent | None:
+    """Return a declared saga's pivot if nothing else keeps the saga past its point of no return."""
+    if saga.session is not None or saga.state is not SagaState.RUNNING or not saga.point_of_no_return_passed:
+        return None
 
     actions = ((saga.plan.by_name[call.step], call) for call in saga.intents if call.direction is ACTION)
     match [(step.kind, action) for step, action in actions if guards.keeps_point_of_no_return(step, action)]:
         case [(StepKind.PIVOT, pivot)]:
-            return guards.pivot_has_not_run(pivot, was_restored(saga))
+            return pivot
         case _:
-            return False
+            return None
