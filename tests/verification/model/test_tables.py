@@ -22,6 +22,8 @@ from tests.verification.model.explore.explorer import explore
 from tests.verification.model.explore.functions.scenarios import FunctionScenario
 from tests.verification.model.explore.functions.search import explore_function
 from tests.verification.model.explore.parents import ParentScenario, explore_parent
+from tests.verification.model.explore.repairs.scenarios import DECLARED
+from tests.verification.model.explore.repairs.search import explore_repairs
 from tests.verification.model.explore.shapes import Scenario
 
 pytestmark = pytest.mark.model
@@ -42,7 +44,7 @@ SCENARIOS = (
     Scenario(shape="R~", guarantee=Guarantee.KEY, already_done=True),
     Scenario(shape="P-R", operator=True, terminate=True, crashes=False, timeouts=False, outages=False),
 )
-"""Scenarios that together take every transition, except those of a call to a child and of a saga function."""
+"""Scenarios that together take every transition, except those of a child, a saga function and a retry."""
 
 
 @pytest.mark.slow
@@ -73,6 +75,7 @@ def test_every_row_of_the_tables_is_used(monkeypatch: pytest.MonkeyPatch) -> Non
         assert not explore(scenario).broken
     assert not explore_parent(ParentScenario(shape="O@")).broken
     assert not explore_function(FunctionScenario("try", 0, handles=True, final=True)).broken
+    assert not explore_repairs(DECLARED).broken
     assert sagas == set(SAGA_TRANSITIONS)
     assert intents == set(INTENT_TRANSITIONS)
     assert reasons | WRITTEN_BY_THE_LEDGER == set(DeadLetterReason) - {DeadLetterReason.LATE_REPORT}  # client-driven
