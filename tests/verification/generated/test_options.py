@@ -69,6 +69,9 @@ EXEMPT = {
             "SagaHandle.step_response",
         ),
     ),
+    "it is deprecated, and only calls `RetrySaga`": tuple(
+        f"RunSagaNow({field})" for field in ("saga_id", "failed_calls_only", "reason", "claimed_actor")
+    ),
     "it sends the command of `SagaClient.abort` for each saga of a list": ("SagaClient.abort_all",),
     "it is `collect` with the identity function": ("ForEach.responses",),
     "they configure the connection, which a rehearsal does not have": ("SagaClient.__init__",),
