@@ -74,6 +74,7 @@ class Exports:
 
 
 @pytest.mark.parametrize("limit", [{"concurrency": 4}, {"total_concurrency": 4}, {"rate": 4}], ids=str)
+@pytest.mark.slow
 def test_a_burst_does_not_delay_another_tenant(limit):
     calls = Exports(**limit).calls_after_a_burst("big", "small")
 
@@ -82,6 +83,7 @@ def test_a_burst_does_not_delay_another_tenant(limit):
 
 @pytest.mark.parametrize(("burst_key", "later_key"), [("big", "small"), ("big", None), (None, "small")])
 @pytest.mark.parametrize("room", [200, 10_000])
+@pytest.mark.slow
 def test_two_bursts_share_the_slots(burst_key, later_key, room):
     calls = Exports().calls_after_a_burst(burst_key, later_key, later_count=60, room=room)
 
