@@ -6,7 +6,7 @@ Each saga gets an ordinary `AbortSaga`. A run leaves out the aborted sagas, so i
 import math
 from copy import deepcopy
 
-from amends._client.batches import select_for_abort
+from amends._client.batches import AbortQueue, select_for_abort
 from amends.cli.operator.bulk import RateLimitedRun
 from amends.cli.operator.connection import Connection
 from amends.errors import CoordinatorError, PastPointOfNoReturnError
@@ -28,6 +28,7 @@ class BulkAbort(RateLimitedRun):
     def __init__(self, api: Connection, command: AbortSagaRequest, *, rate_per_s: float = ABORT_RATE_PER_S) -> None:
         super().__init__(api, rate_per_s=rate_per_s)
         self._command = command
+        self._queue = AbortQueue()
         self.child_count = 0
         self.newest_start_ns = 0
         self.pending_count = 0
@@ -35,8 +36,11 @@ class BulkAbort(RateLimitedRun):
     async def select(self, filters: ListSagasRequest, *, until_ns: float = math.inf) -> None:
         """List the sagas, and set `progress.total`. Leave out any that have started after `until_ns`."""
         selection = await select_for_abort(self._api, filters, until_ns)
-        self._saga_ids, _, self.child_count, self.newest_start_ns = selection
-        self.progress.total = len(self._saga_ids)
+        self._queue, _, self.child_count, self.newest_start_ns = selection
+        self.progress.total = len(self._queue)
+
+    def _selected_ids(self) -> AbortQueue:
+        return self._queue
 
     async def _apply_to(self, saga_id: str) -> None:
         request = deepcopy(self._command)
@@ -47,6 +51,7 @@ class BulkAbort(RateLimitedRun):
         result = await self._call_for_saga(self._api.sagas.AbortSaga, request)
         if isinstance(result, PastPointOfNoReturnError):
             self.progress.skipped += 1
+            self._queue.note_late_abort()
         elif isinstance(result, CoordinatorError):
             self.progress.refused[saga_id] = result
         else:

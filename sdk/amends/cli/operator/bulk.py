@@ -102,7 +102,7 @@ class RateLimitedRun(ABC):
             CoordinatorError: The coordinator stays unavailable, or rejects the credentials or the command's arguments.
         """
         self._next_s = asyncio.get_running_loop().time()
-        sagas = iter(self._saga_ids)
+        sagas = self._selected_ids()
         workers = {
             asyncio.create_task(self._work(sagas, on_progress), name="bulk command") for _ in range(self.concurrency)
         }
@@ -117,6 +117,9 @@ class RateLimitedRun(ABC):
         for worker in ended:
             worker.result()
         return self.progress
+
+    def _selected_ids(self) -> Iterator[str]:
+        return iter(self._saga_ids)
 
     async def _work(self, sagas: Iterator[str], on_progress: Callable[[], None]) -> None:
         for saga_id in sagas:

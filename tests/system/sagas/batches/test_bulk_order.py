@@ -329,3 +329,21 @@ async def test_a_misspelt_or_uncountable_filter_is_refused(rehearsal, client):
         await client.abort_all(definition="activate", label=LABELS)
     with pytest.raises(InvalidRequestError, match="given_up"):
         await client.count(given_up=True)
+
+
+def test_aborts_that_trail_the_commits_turn_to_the_newest_lines():
+    """One line commits during each abort, so going from the oldest to the newest would stop none."""
+    waiting = [f"line-{number}" for number in range(100)]
+    queue = batches.AbortQueue(waiting, ["rolled-back"])
+    aborted = []
+
+    for saga_id in queue:
+        del waiting[:1]
+        if saga_id in waiting:
+            waiting.remove(saga_id)
+            aborted.append(saga_id)
+        else:
+            queue.note_late_abort()
+
+    assert len(aborted) > 40
+    assert saga_id == "rolled-back"
