@@ -1,4 +1,4 @@
-# Build from the repository root: docker build -f deploy/Dockerfile -t amends:0.13.0 .
+# Build from the repository root: docker build -f deploy/Dockerfile -t amends:0.14.0 .
 FROM python:3.15-slim AS build
 WORKDIR /src
 COPY requirements/image.txt requirements/image.txt
