@@ -8,6 +8,7 @@ from uuid import NAMESPACE_URL, uuid5
 
 import pytest
 from google.protobuf.wrappers_pb2 import StringValue
+from sqlalchemy.orm import Session
 
 from amends import Guarantee, Retry, RetryRefusedError, RunningSaga, Saga, Service, Signal
 from tests.system.sagas.repairs.trips import (
@@ -19,6 +20,7 @@ from tests.system.sagas.repairs.trips import (
     refusal,
     rehearsed,
     retry,
+    sessions,
     start_and_stop,
     trouble,
 )
@@ -102,6 +104,28 @@ async def risky(saga: RunningSaga, order: Order) -> None:
     await saga.pivot(pay())
 
 
+metered_cloud = Service("repair.MeteredCloud", barrier=sessions)
+
+
+@metered_cloud.transaction
+def rent_disk(session: Session, request_id: str) -> None:
+    """Its table has a unique request id, so it drops a repeat that the barrier lets through."""
+    if request_id not in request_ids:
+        disks.add("boot")
+    request_ids.append(request_id)
+
+
+@rent_disk.compensate
+def return_disk(session: Session) -> None:
+    disks.remove("boot")
+
+
+@cloud.saga(**REPAIR)
+async def rental(saga: RunningSaga, order: str) -> None:
+    await saga.call("disk", rent_disk(order))
+    await saga.pivot(pay())
+
+
 def declared(name, request_id_of):
     saga = Saga(name, input=StringValue, **REPAIR)
     saga.step("disk", create_disk("boot", request_id_of(saga)))
@@ -111,10 +135,15 @@ def declared(name, request_id_of):
 
 @pytest.mark.parametrize(
     "call",
-    [numbered("order-1"), numbered(str(uuid5(NAMESPACE_URL, "order-1"))), declared("by_id", attrgetter("id"))],
-    ids=["function", "uuid-of-the-order", "declared"],
+    [
+        numbered("order-1"),
+        numbered(str(uuid5(NAMESPACE_URL, "order-1"))),
+        declared("by_id", attrgetter("id")),
+        rental("order-1"),
+    ],
+    ids=["function", "uuid-of-the-order", "declared", "barrier"],
 )
-@rehearsed(cloud)
+@rehearsed(cloud, metered_cloud)
 async def test_rewind_that_would_repeat_a_request_id_is_refused(rehearsal, call):
     handle, _ = await start_and_stop(rehearsal, call, "refuse pay")
 
