@@ -364,6 +364,21 @@ async def test_day_runs_although_a_former_month_of_a_key_has_taken_its_id():
         ]
 
 
+@pytest.mark.invariant("L1", "S9")
+@partial(on_virtual_time, longest=40 * DAY)
+async def test_keys_month_runs_although_a_former_day_has_taken_its_id():
+    async with office("0 5 * * *", keys=["01", "02", "28"]) as books:
+        await books.until(24 + 6)
+        await books.deploy("0 6 3 * *")
+        await books.until(3 * 24)
+        (january, *_) = (await books.status()).recent_periods
+        await books.run(first="2100-01-03", last="2100-01-03")
+        await books.until(34 * 24)
+
+        assert (january.saga_id, january.committed_count) == ("settle-2100-01", 3)
+        assert [books.events.count(event) for event in ("01+6", "02+6", "28+6")] == [2, 2, 2]
+
+
 @pytest.mark.invariant("L1")
 @within_a_week
 async def test_backfill_starts_the_keys_of_an_aborted_listing_after_its_rerun():
