@@ -99,7 +99,7 @@ class SagaReader:
         if await given_up_ids(self._ledger, [stored.saga]):
             related_part += _GIVEN_UP_PART
         if request.with_offers:
-            offers = await saga_offers(self._api, stored)
+            offers = await saga_offers(self._api, stored, definition)
             related_part += pb.GetSagaResponse(saga=saga_pb2.Saga(offers=offers)).SerializeToString()
         limit_bytes = self._limit_bytes(context) - len(related_part)
         _, data = await self._encode(stored, definition, limit_bytes, request.allow_outline)

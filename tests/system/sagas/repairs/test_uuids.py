@@ -11,6 +11,9 @@ from google.protobuf.wrappers_pb2 import StringValue
 from sqlalchemy.orm import Session
 
 from amends import Guarantee, Retry, RetryRefusedError, RunningSaga, Saga, Service, Signal
+from amends.v1.operator_service_pb2 import ListDeadLettersRequest
+from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
+from amends.v1.saga_pb2 import Offer
 from tests.system.sagas.repairs.trips import (
     REPAIR,
     assert_clean_commit,
@@ -21,6 +24,7 @@ from tests.system.sagas.repairs.trips import (
     rehearsed,
     retry,
     sessions,
+    shown,
     start_and_stop,
     trouble,
 )
@@ -162,6 +166,19 @@ async def test_dead_letter_retry_that_would_repeat_a_request_id_is_refused(rehea
     problem = await refusal(rehearsal.retry(letter.dead_letter_id, reason="the room is free again"))
 
     assert "step disk has sent its own request_id" in problem
+
+
+@rehearsed(cloud)
+async def test_offers_name_a_request_id_that_a_retry_would_repeat(rehearsal):
+    await start_and_stop(rehearsal, guarded("order-1"), "refuse book room")
+
+    page = await OperatorServiceStub(rehearsal.channel).ListDeadLetters(ListDeadLettersRequest(with_offers=True))
+    saga = await shown(rehearsal, with_offers=True)
+
+    offers = {offer.command: offer for offer in (*page.dead_letters[0].offers, *saga.offers)}
+    for command in (Offer.COMMAND_RETRY, Offer.COMMAND_RETRY_SAGA):
+        assert offers[command].condition == Offer.CONDITION_FORCED
+        assert "step disk has sent its own request_id" in offers[command].refusal
 
 
 @rehearsed(cloud)
