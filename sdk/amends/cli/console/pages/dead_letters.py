@@ -90,7 +90,7 @@ async def bulk(visit: Visit, *, verb: str) -> Response:
         unforced = bulk_refusals(reviewed, "RETRY") if verb == "retry" and "force" not in visit.form else {}
         run.keep(letter for letter in reviewed if letter.dead_letter_id not in unforced)
         if not run.letters:
-            raise CommandError("No idempotency key prevents a repeat of these calls. Allow that, or resolve them.")
+            raise CommandError("A repeat of these calls is not safe. Allow it, or resolve them.")
         return visit.backend.add_job(Job(run, verb=verb, reason=reason))
 
     return await confirm(
