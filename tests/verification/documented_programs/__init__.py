@@ -25,8 +25,8 @@ The check follows `PREVIOUS_RELEASE`. After you have changed that constant:
 4. Check that each new page has a test without the marker `exhaustive`, and run the whole check.
 
 `ARGS=--sample` covers only the pages whose code or tests have changed since that release. Any other argument goes to
-pytest, such as the path of one of that release's modules. With `TEST_MYSQL=mariadbd`, the programs that need a database
-server run on MariaDB.
+pytest, such as the path of one of that release's modules. With `TEST_MYSQL=mariadbd`, the programs of `test_mysql.py`
+and `test_stack_demo.py` run on MariaDB. Name both modules, because other pages need PostgreSQL.
 
 The check does not run the commands of the guides to alerts, backups, inspecting, tracing, troubleshooting and upgrades.
 It also leaves out the Go participant, the security guide's participant and the protocol references, and only checks the
