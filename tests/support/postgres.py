@@ -300,7 +300,8 @@ class LedgerDatabases:
         upgrade(server.url(self._template))
         # The row of `compatibility` belongs to the schema. Without it, no earlier release opens the ledger.
         tables = [table for table in reversed(metadata.sorted_tables) if table is not compatibility]
-        self._empty = ";".join(f"DELETE FROM {table.name}" for table in tables).encode()
+        forget_times = f"UPDATE {compatibility.name} SET deleted_before = DEFAULT, restored_time = DEFAULT"
+        self._empty = ";".join([forget_times, *(f"DELETE FROM {table.name}" for table in tables)]).encode()
         self._free: list[str] = []
 
     def take(self) -> str:

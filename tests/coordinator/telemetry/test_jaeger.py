@@ -59,7 +59,8 @@ async def trace_at(port: int, trace_id: str, *, span_count: int) -> list[dict[st
         try:
             with urlopen(f"http://127.0.0.1:{port}/api/traces/{trace_id}", timeout=10) as answer:
                 return [span for trace in json.load(answer)["data"] for span in trace["spans"]]
-        except HTTPError:  # it doesn't know the trace yet
+        except HTTPError as error:  # it doesn't know the trace yet
+            error.close()
             return []
 
     while len(spans := await asyncio.to_thread(ask)) < span_count:

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from amends import Committed, Retry, Saga
+from amends import Committed, Guarantee, Retry, Saga
 from amends.cli.console.pages import commands
 from amends.cli.console.visit import Visit
 from amends.cli.operator.connection import Connection
@@ -43,7 +43,7 @@ class Approval:
 gift = Saga("gift", input=Note)
 gift.wait_for("approval", Approval)
 paying = Saga("paying", input=Note)
-paying.pivot("pay", Store(owner="ada"))
+paying.pivot("pay", Store(owner="ada"), guarantee=Guarantee.KEY)
 impatient = Saga("impatient", input=Note)
 impatient.step("store", Store(owner="ada"), retry=BRIEFLY).compensated_by(Forget(), by_key=True)
 
@@ -203,11 +203,17 @@ async def test_held_pivot_gets_the_advice_to_release_the_hold(page, site):
         await confirm(page, "Release hold")
         await expect(page.get_by_text("No holds")).to_be_visible()
 
+    # The pivot has not run, so an abort could still withdraw it.
     await page.goto("/sagas/held")
+    await shows(page, "is failing", "unsent-pivot")
+    await expect(page.get_by_role("link", name="Abort")).to_be_visible()
+
+    site.vault.loses_replies = True
+    site.vault.is_down = False
     await expect(page.locator("code", has_text="amends saga terminate held")).to_be_visible()
     await expect(page.locator("main")).not_to_contain_text("`")
     await shows(page, "is failing", "pivot")
-    site.vault.is_down = False
+    site.vault.loses_replies = False
     await handle.result()
 
 
