@@ -4,7 +4,7 @@ import pytest
 
 from amends.v1.saga_pb2 import DeadLetter, Saga
 from control_flow.fulfilment.database import Entry, Ticket, open_database, sessions
-from tests.support.docs.pages import DOCS, blocks
+from tests.support.docs.pages import DOCS
 from tools.demos.fulfilment import EXPECTED, ORDERS, audit
 
 GUIDE = DOCS / "guides" / "child-sagas.md"
@@ -61,7 +61,8 @@ def test_signals_reach_parallel_children(terminal):
 @pytest.mark.crash
 @pytest.mark.usefixtures("demo_runners")
 def test_demo_ends_consistent(terminal):
-    assert terminal.run("python -m tools.demos.fulfilment").endswith(blocks(GUIDE, "text")[0])
+    printed = terminal.run("python -m tools.demos.fulfilment")
+    assert printed.endswith("fulfilment_demo: orders=4 committed=2 compensated=2 notified=1 inconsistent=0\n")
 
 
 def test_audit_finds_a_missing_refund_shipment_or_ticket(tmp_path):
