@@ -217,7 +217,8 @@ async def test_a_removed_function_and_compensation_are_reported(check, ledger):
 
 
 async def test_new_signal_is_reported_only_for_a_function_that_has_a_successor(check, ledger):
-    result = await check(SUCCESSOR | {'{"go": Bill}': '{"go": Bill, "stop": Bill}'}, "--against", ledger, "--json")
+    new_signal = {'Signal("go", Bill)': 'Signal("go", Bill), Signal("stop", Bill)'}
+    result = await check(SUCCESSOR | new_signal, "--against", ledger, "--json")
 
     (finding,) = json.loads(result.stdout)["findings"]
     assert finding["definition_name"] == "renew"
