@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 from amends import PastPointOfNoReturnError, SignalNotExpectedError
 from amends.cli.app import app
 from amends.testing import FunctionFailedError, OperatorRequiredError, Rehearsal, run
+from amends.testing._runtime.rehearsal import RehearsedClock  # The previous release has it here too.
 from amends.v1.saga_pb2 import Saga
-from amends_coordinator.rehearsal.coordinator import RehearsedClock
 from tests.verification.plain_asyncio.application import HOUR, Application, Event
 from tests.verification.plain_asyncio.observed import Observed
 from tests.verification.plain_asyncio.oracle import MARGIN_S, now_s
