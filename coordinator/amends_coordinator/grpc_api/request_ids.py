@@ -1,14 +1,15 @@
-"""Finds a request id by which a service would drop the call that a rewind repeats."""
+"""Finds the request ids by which a service would drop the calls that a rewind repeats."""
 
 import re
-from functools import lru_cache
+from collections.abc import Iterator, Set
 from uuid import UUID
 
 from google.protobuf.message import Message
 
 from amends._protocol.keys import function_uuid, key_uuid
+from amends_coordinator.core.model.commands import RequestIds
 from amends_coordinator.core.model.growing_saga import SERIES_PATCH
-from amends_coordinator.core.model.ids import SagaId
+from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import Intent, Saga, idempotency_key
 from amends_coordinator.definitions.compiled import CompiledDefinition
 from amends_coordinator.definitions.protobuf.fields import field_values
@@ -20,42 +21,64 @@ _SPARE_UUID_COUNT = 100
 """A function's UUIDs are recognised up to one for each step, and this many more. A later one needs `forced`."""
 
 
-def fixed_request_id(definition: CompiledDefinition, ledger_name: str, saga: Saga, action: Intent) -> str:
-    """Name a request id that a repeat of this call may send again, such as an order number.
+def find_request_ids(
+    definition: CompiledDefinition, ledger_name: str, saga: Saga, undone: list[Intent], repeated: Set[StepName]
+) -> RequestIds:
+    """Sort the request ids of the undone actions into those that amends can renew, and the fixed ones.
 
     A step charges with `idempotency_key=order_id`, and a rewind refunds that. The bank would answer the second charge
     with its stored response, and the order would ship unpaid. A barrier does not help, because its handler gets the
     same id.
     """
-    if action.is_child or not action.request:
-        return ""
+    sent = [(action, *field) for action in undone for field in _ids_without_key(definition, ledger_name, saga, action)]
+    numbers = _renewable_uuids(saga, repeated) if sent else {}
 
+    fixed: dict[StepName, str] = {}
+    renewed: list[int] = []
+    for action, name, value in sent:
+        if number := max((numbers.get(uuid, 0) for uuid in _uuids_in(value)), default=0):
+            renewed.append(number)
+        else:
+            fixed.setdefault(action.step, name)
+    return RequestIds(tuple(fixed.items()), min(renewed, default=0))
+
+
+def _ids_without_key(
+    definition: CompiledDefinition, ledger_name: str, saga: Saga, action: Intent
+) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each request id that does not hold the call's key, which a rewind renews."""
+    if action.is_child or not action.request:
+        return
+
+    key = idempotency_key(saga.id, saga.key_name(action.step), action.direction)
     _, parse = definition.for_saga(saga).request_parser(action.step, action.direction)
     messages = [parse(action.request)]
     while messages:
         for field, content in messages.pop().ListFields():
-            if content and is_request_id(field.name) and not _is_renewed(str(content), ledger_name, saga, action):
-                return field.name
+            value = str(content) if content and is_request_id(field.name) else ""
+            if value and key not in value and key_uuid(ledger_name, key) not in _uuids_in(value):
+                yield field.name, value
             messages += (item for item in field_values(field, content) if isinstance(item, Message))
-    return ""
 
 
-def _is_renewed(value: str, ledger_name: str, saga: Saga, action: Intent) -> bool:
-    """Whether a value has the call's key or a `saga.uuid()`. A rewind would repeat the `uuid5` of an order number."""
-    key = idempotency_key(saga.id, saga.key_name(action.step), action.direction)
-    found = set(map(UUID, _UUID5.findall(value)))
-    if key in value or key_uuid(ledger_name, key) in found:
-        return True
-    if saga.function is None or not found:
-        return False
+def _renewable_uuids(saga: Saga, repeated: Set[StepName]) -> dict[UUID, int]:
+    """Return the number of each `saga.uuid()` that comes after the last one in the requests of the steps that stay."""
+    if saga.function is None:
+        return {}
 
     last_series = sum(patch.name.startswith(SERIES_PATCH) for patch in saga.function.patches)
-    return bool(found & _function_uuids(saga.id, saga.created_time, len(saga.intents) + _SPARE_UUID_COUNT, last_series))
-
-
-@lru_cache(1)  # A rewind asks once for each of its steps.
-def _function_uuids(saga_id: SagaId, created_time: int, last_count: int, last_series: int) -> set[UUID]:
-    counts = range(1, last_count + 1)
-    return {
-        function_uuid(saga_id, created_time, count, series) for count in counts for series in range(last_series + 1)
+    numbers = {
+        function_uuid(saga.id, saga.created_time, number, series): number
+        for number in range(1, len(saga.intents) + _SPARE_UUID_COUNT + 1)
+        for series in range(last_series + 1)
     }
+
+    kept = (step for step in saga.plan.added.values() if step.name not in repeated)
+    requests = (step.request + step.compensation_request + step.lookup_request for step in kept)
+    used = (uuid for request in requests for uuid in _uuids_in(request.decode("latin-1")))
+    last_kept = max((numbers.get(uuid, 0) for uuid in used), default=0)
+    return {uuid: number for uuid, number in numbers.items() if number > last_kept}
+
+
+def _uuids_in(text: str) -> set[UUID]:
+    return set(map(UUID, _UUID5.findall(text)))

@@ -4,7 +4,8 @@ A function passes a UUID as the `request_id` of `CreateDisk`. A rewind deletes t
 old UUID, the provider would drop the request as a duplicate, and the saga would commit without a disk.
 
 A step that stays may have used any UUID from before it. So a new *series* begins with the first UUID after the last of
-those steps. A patch marks that place, and every later rewind retires the patch.
+those steps. A patch marks that place, and every later rewind retires the patch. The coordinator adds such a patch at an
+earlier place if an undone step has its request id from there.
 """
 
 from uuid import UUID

@@ -260,6 +260,88 @@ async def test_parallel_steps_that_are_all_repeated_get_new_request_ids(rehearsa
 
 
 @rehearsed(cloud)
+async def test_last_of_two_parallel_steps_gets_a_new_request_id_by_itself(rehearsal):
+    handle, _ = await start_and_stop(rehearsal, mirror(), "refuse pay")
+
+    await retry(rehearsal, from_steps=["right"])
+
+    await assert_clean_commit(handle)
+    assert disks == {"left", "right"}
+
+
+@cloud.saga(**REPAIR)
+async def planned(saga: RunningSaga) -> None:
+    boot_id, data_id = saga.uuid(), saga.uuid()
+    await saga.call(book("room"))
+    await saga.call("boot", create_disk("boot", f"boot-{boot_id}"))
+    await saga.sleep("attach", timedelta(minutes=1))
+    await saga.call("data", create_disk("data", data_id.hex))
+    await saga.pivot(pay())
+
+
+@rehearsed(cloud)
+async def test_request_id_that_was_drawn_before_a_step_that_stays_is_renewed(rehearsal):
+    handle, _ = await start_and_stop(rehearsal, planned(), "refuse pay")
+    trouble.add("refuse pay")
+    for number, step in enumerate(["data", "boot", "data", "book", "data"]):
+        await retry(rehearsal, from_steps=[step], request_id=str(number))
+        (letter,) = await open_letters(rehearsal)
+
+        assert letter.step == "pay"
+        assert disks == {"boot", "data"}
+
+    trouble.clear()
+    await retry(rehearsal)
+    await assert_clean_commit(handle)
+    assert len(set(request_ids)) == len(request_ids) == 9
+
+
+@cloud.saga(**REPAIR)
+async def referenced(saga: RunningSaga) -> None:
+    reference = saga.uuid()
+    await saga.call(book(f"room {reference}"))
+    await saga.call("disk", create_disk("boot", f"{reference}-disk"))
+    await saga.pivot(pay())
+
+
+@pytest.mark.parametrize(
+    ("call", "step", "other", "expected"),
+    [(referenced(), "disk", "book", {"boot"}), (mirror(), "left", "right", {"left", "right"})],
+    ids=["same-uuid", "later-uuid"],
+)
+@rehearsed(cloud)
+async def test_request_id_that_a_step_that_stays_would_change_with_is_refused(rehearsal, call, step, other, expected):
+    handle, _ = await start_and_stop(rehearsal, call, "refuse pay")
+
+    assert f"step {step} has sent its own request_id" in await refusal(retry(rehearsal, from_steps=[step]))
+
+    await retry(rehearsal, from_steps=[step, other])
+    await assert_clean_commit(handle)
+    assert disks == expected
+
+
+@cloud.saga(**REPAIR)
+async def coded(saga: RunningSaga) -> None:
+    request_id, code = saga.uuid(), saga.uuid().hex[:6]
+    await saga.call(book(f"room {code}"))
+    await saga.call("disk", create_disk("boot", str(request_id)))
+    await saga.pivot(pay())
+
+
+@rehearsed(cloud)
+async def test_step_that_stays_with_a_part_of_a_renewed_uuid_stops_the_saga_until_it_is_repeated(rehearsal):
+    handle, _ = await start_and_stop(rehearsal, coded(), "refuse pay")
+
+    await retry(rehearsal, from_steps=["disk"])
+    (letter,) = await open_letters(rehearsal)
+    assert "HISTORY_MISMATCH" in str(letter)
+
+    await retry(rehearsal, from_steps=["book"])
+    await assert_clean_commit(handle)
+    assert disks == {"boot"}
+
+
+@rehearsed(cloud)
 async def test_a_step_that_keeps_its_key_keeps_its_request_id(rehearsal):
     handle, _ = await start_and_stop(rehearsal, backup(), "refuse book room")
     trouble.add("lost reply")
