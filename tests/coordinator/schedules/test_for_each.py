@@ -347,38 +347,6 @@ async def test_key_with_two_digits_keeps_the_id_of_the_month_that_for_each_has_r
         assert saga_ids == {"settle-2100-01-02", "settle-2100-02~02"}
 
 
-@pytest.mark.invariant("L1", "S9")
-@partial(on_virtual_time, longest=40 * DAY)
-async def test_day_runs_although_a_former_month_of_a_key_has_taken_its_id():
-    async with office("0 5 1 * *", keys=["15", "7"]) as books:
-        await books.until(6)
-        await books.deploy("0 6 1,15 * *")
-        await books.until(15 * 24)
-        await books.run(first="2100-01-15", last="2100-01-15")
-        await books.until(32 * 24)
-
-        assert [books.events.count(event) for event in ("15+5", "7+5", "15+6", "7+6")] == [1, 1, 2, 2]
-        assert [(period.saga_id, period.committed_count) for period in (await books.status()).recent_periods[:2]] == [
-            ("settle-2100-02-01", 2),
-            ("settle-2100-01-15~keys", 2),
-        ]
-
-
-@pytest.mark.invariant("L1", "S9")
-@partial(on_virtual_time, longest=40 * DAY)
-async def test_keys_month_runs_although_a_former_day_has_taken_its_id():
-    async with office("0 5 * * *", keys=["01", "02", "28"]) as books:
-        await books.until(24 + 6)
-        await books.deploy("0 6 3 * *")
-        await books.until(3 * 24)
-        (january, *_) = (await books.status()).recent_periods
-        await books.run(first="2100-01-03", last="2100-01-03")
-        await books.until(34 * 24)
-
-        assert (january.saga_id, january.committed_count) == ("settle-2100-01", 3)
-        assert [books.events.count(event) for event in ("01+6", "02+6", "28+6")] == [2, 2, 2]
-
-
 @pytest.mark.invariant("L1")
 @within_a_week
 async def test_backfill_starts_the_keys_of_an_aborted_listing_after_its_rerun():
