@@ -214,6 +214,90 @@ async def test_declared_sagas_key_is_a_new_request_id_after_a_rewind(rehearsal, 
     assert disks == {"boot"}
 
 
+@cloud.step(guarantee=Guarantee.KEY)
+async def post_disk(body: dict[str, str]) -> None:
+    disks.add(body["name"])
+
+
+@post_disk.compensate
+async def remove_disk(body: dict[str, str]) -> None:
+    disks.remove(body["name"])
+
+
+@cloud.saga(**REPAIR)
+async def posted(saga: RunningSaga) -> None:
+    await saga.call("disk", post_disk({"name": "boot", "idempotency_key": "order-1"}))
+    await saga.pivot(pay())
+
+
+@cloud.step(guarantee=Guarantee.KEY)
+async def remove_server() -> None:
+    disks.remove("boot")
+
+
+@cloud.saga(timeout=timedelta(hours=1))
+async def server(saga: RunningSaga, request_id: str) -> None:
+    own_ids = {"own uuid": str(saga.uuid()), "own id": saga.saga_id}
+    await saga.call(create_disk("boot", own_ids.get(request_id, request_id)))
+    await saga.call(book("rack"))
+
+
+@cloud.saga(timeout=timedelta(hours=1))
+async def cluster(saga: RunningSaga, request_id: str) -> None:
+    await saga.call(server(request_id), compensation=remove_server())
+
+
+@cloud.saga(**REPAIR)
+async def hosting(saga: RunningSaga, request_id: str, is_nested: bool = False) -> None:
+    request_id = str(saga.uuid()) if request_id == "parent's uuid" else request_id
+    await saga.call(book("room"))
+    await saga.call("disk", (cluster if is_nested else server)(request_id), compensation=remove_server())
+    await saga.pivot(pay())
+
+
+FAILURES = pytest.mark.parametrize(
+    ("cause", "from_steps"), [("refuse pay", ["disk"]), ("refuse book rack", [])], ids=["committed", "rolled-back"]
+)
+
+
+@rehearsed(cloud)
+async def test_request_id_in_a_dictionary_is_refused(rehearsal):
+    await start_and_stop(rehearsal, posted(), "refuse pay")
+
+    assert "has sent its own idempotency_key" in await refusal(retry(rehearsal, from_steps=["disk"]))
+
+
+@FAILURES
+@pytest.mark.parametrize("is_nested", [False, True], ids=["child", "grandchild"])
+@rehearsed(cloud)
+async def test_repeat_of_a_childs_request_id_is_refused(rehearsal, cause, from_steps, is_nested):
+    await start_and_stop(rehearsal, hosting("order-1", is_nested), cause)
+
+    assert "step disk has sent its own request_id" in await refusal(retry(rehearsal, from_steps=from_steps))
+
+
+@rehearsed(cloud)
+async def test_dead_letter_and_offers_name_a_childs_request_id(rehearsal):
+    _, letter = await start_and_stop(rehearsal, hosting("order-1"), "refuse book rack")
+
+    offers = {offer.command: offer for offer in (await shown(rehearsal, with_offers=True)).offers}
+
+    assert offers[Offer.COMMAND_RETRY_SAGA].condition == Offer.CONDITION_FORCED
+    assert "its own request_id" in await refusal(rehearsal.retry(letter.dead_letter_id, reason="the rack is free"))
+
+
+@FAILURES
+@pytest.mark.parametrize("request_id", ["own uuid", "own id", "parent's uuid"])
+@rehearsed(cloud)
+async def test_repeated_child_gets_a_new_request_id(rehearsal, cause, from_steps, request_id):
+    handle, _ = await start_and_stop(rehearsal, hosting(request_id, is_nested=True), cause)
+
+    await retry(rehearsal, from_steps=from_steps)
+
+    await assert_clean_commit(handle)
+    assert disks == {"boot"}
+
+
 accepted = Signal("accepted")
 
 
