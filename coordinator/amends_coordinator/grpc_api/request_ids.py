@@ -14,13 +14,14 @@ from google.protobuf.message import Message
 
 from amends._protocol.keys import function_uuid, key_uuid
 from amends_coordinator.core import guards
-from amends_coordinator.core.model.commands import CommandRefusedError, FindRequestIds, RequestIds
+from amends_coordinator.core.model.commands import CommandRefusedError, FindRequestIds, RequestIds, Risk
 from amends_coordinator.core.model.growing_saga import LAUNCH, SERIES_PATCH, FunctionPlan
 from amends_coordinator.core.model.ids import StepName
 from amends_coordinator.core.model.saga import Intent, Saga, idempotency_key
 from amends_coordinator.core.model.states import ACTION, Direction, StepKind
 from amends_coordinator.core.operations.saga_retries import repeated_children
 from amends_coordinator.definitions.compiled import CompiledDefinition
+from amends_coordinator.definitions.errors import BindingError
 from amends_coordinator.definitions.protobuf.fields import field_values
 from amends_coordinator.definitions.validation.outcomes import is_request_id
 from amends_coordinator.grpc_api.dependencies import ApiDependencies
@@ -30,9 +31,14 @@ _UUID5 = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?5[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a
 _SPARE_UUID_COUNT = 100
 """A function's UUIDs are recognised up to one for each step, and this many more. A later one needs `forced`."""
 
+_FORCE_ADVICE = "Add --force only if the repeat has a new id, as from --input, or if the service will run it anyway"
+
 
 class _SentId(NamedTuple):
+    """`step` is that of the retried saga, and `sender` says who has sent the id, as in "has a child that has sent"."""
+
     step: StepName
+    sender: str
     field: str
     value: str
 
@@ -47,26 +53,35 @@ async def request_id_finder(
             of_children += await _ids_of_child(api, loaded, action, is_undone=False)
 
     def find(saga: Saga, undone: list[Intent], repeated: Set[StepName]) -> RequestIds:
-        sent = [found for action in undone for found in _ids_of_call(api, definition, saga, action)]
+        sent = [found for action in undone for found in _ids_of_step(definition, saga, action, is_compensated=True)]
         sent += (found for found in of_children if found.step in repeated)
-        numbers = _renewable_uuids(saga, repeated) if sent else {}
-
-        fixed: dict[StepName, str] = {}
-        renewed: list[int] = []
-        for step, field, value in sent:
-            if number := max((numbers.get(uuid, 0) for uuid in _uuids_in(value)), default=0):
-                renewed.append(number)
-            else:
-                fixed.setdefault(step, field)
-        return RequestIds(tuple(fixed.items()), min(renewed, default=0))
+        return _sorted_out(saga, [found for found in sent if not _has_key(api, saga, found)], repeated)
 
     return find
+
+
+def _sorted_out(saga: Saga, sent: list[_SentId], repeated: Set[StepName]) -> RequestIds:
+    """Renew each id that has a `saga.uuid()` which no step that stays has sent. The other ids are risks."""
+    numbers = _function_uuids(saga) if sent else {}
+    kept = _uuids_of_kept_steps(saga, repeated) if sent else {}
+
+    risks: dict[StepName, Risk] = {}
+    renewed = set[int]()
+    for found in sent:
+        uuids = sorted(_uuids_in(found.value) & numbers.keys(), key=numbers.__getitem__)
+        if free := [uuid for uuid in uuids if uuid not in kept]:
+            renewed.add(numbers[free[-1]])
+        else:
+            advice = f"Add --from {kept[uuids[-1]]}, which has the same UUID" if uuids else _FORCE_ADVICE
+            problem = f"{found.sender} its own {found.field}, so its service may drop the repeat of the undone work"
+            risks.setdefault(found.step, Risk(found.step, problem, advice))
+    return RequestIds(tuple(risks.values()), tuple(sorted(renewed)))
 
 
 async def _ids_of_child(api: ApiDependencies, parent: Saga, call: Intent, *, is_undone: bool) -> list[_SentId]:
     """Return the ids of the work that a child has undone, or that an ancestor's compensation undoes.
 
-    The next child has another saga id, so this leaves out the ids that come from that or from its `saga.uuid()`.
+    The next child has another saga id, so this leaves out the ids that come from that, its keys or its `saga.uuid()`.
     """
     stored = await api.ledger.load(call.child_id) if call.child_id else None
     if stored is None:
@@ -77,14 +92,18 @@ async def _ids_of_child(api: ApiDependencies, parent: Saga, call: Intent, *, is_
     is_undone = is_undone or parent.plan.by_name[call.step].compensation is not None
     sent: list[_SentId] = []
     for action in (intent for intent in child.intents if intent.direction is ACTION):
+        is_compensated = child.intent(action.step, Direction.COMPENSATION) is not None
+        if is_compensated or (is_undone and _has_written(child, action)):
+            sent += _ids_of_step(definition, child, action, is_compensated=is_compensated)
         if action.is_child:
             sent += await _ids_of_child(api, child, action, is_undone=is_undone)
-        elif child.intent(action.step, Direction.COMPENSATION) or (is_undone and _has_written(child, action)):
-            sent += _ids_of_call(api, definition, child, action)
 
     own_uuids = _function_uuids(child) if sent else {}
-    kept = (found for found in sent if child.id not in found.value and _uuids_in(found.value).isdisjoint(own_uuids))
-    return [found._replace(step=call.step) for found in kept]
+
+    def is_own(found: _SentId) -> bool:
+        return child.id in found.value or _has_key(api, child, found) or bool(_uuids_in(found.value) & own_uuids.keys())
+
+    return [found._replace(step=call.step, sender="has a child that has sent") for found in sent if not is_own(found)]
 
 
 def _has_written(saga: Saga, action: Intent) -> bool:
@@ -92,17 +111,36 @@ def _has_written(saga: Saga, action: Intent) -> bool:
     return is_write and guards.needs_compensation(action)
 
 
-def _ids_of_call(api: ApiDependencies, definition: CompiledDefinition, saga: Saga, action: Intent) -> Iterator[_SentId]:
-    """Yield each request id that does not hold the call's key, which a rewind renews."""
-    if action.is_child or not (action.method and action.request):
-        return
+def _ids_of_step(definition: CompiledDefinition, saga: Saga, action: Intent, *, is_compensated: bool) -> list[_SentId]:
+    """Return the ids of an action and of its compensation. A second refund would be dropped like a second charge."""
+    compiled = definition.for_saga(saga)
 
-    key = idempotency_key(saga.id, saga.key_name(action.step), ACTION)
-    _, parse = definition.for_saga(saga).request_parser(action.step, ACTION)
-    for name, content in _named_values(parse(action.request)):
-        value = str(content) if content and is_request_id(name) else ""
-        if value and key not in value and key_uuid(api.settings.ledger_name, key) not in _uuids_in(value):
-            yield _SentId(action.step, name, value)
+    def ids_in(request: bytes, direction: Direction, sender: str) -> Iterator[_SentId]:
+        _, parse = compiled.request_parser(action.step, direction)
+        for name, content in _named_values(parse(request)):
+            if content and is_request_id(name):
+                yield _SentId(action.step, sender, name, str(content))
+
+    sent: list[_SentId] = []
+    if action.method and action.request and not action.is_child:
+        sent += ids_in(action.request, ACTION, "has sent")
+    if is_compensated:
+        with suppress(BindingError):  # The response that it reads is lost, or was not loaded.
+            undo = ids_in(
+                compiled.bind(saga, action.step, Direction.COMPENSATION),
+                Direction.COMPENSATION,
+                "has a compensation with",
+            )
+            sent += (found for found in undo if found.value.encode() not in (action.response or b""))
+    return sent
+
+
+def _has_key(api: ApiDependencies, saga: Saga, found: _SentId) -> bool:
+    """Whether an id holds an idempotency key of its step, which a rewind renews."""
+    keys = (
+        idempotency_key(saga.id, saga.key_name(found.step), direction) for direction in (ACTION, Direction.COMPENSATION)
+    )
+    return any(key in found.value or key_uuid(api.settings.ledger_name, key) in _uuids_in(found.value) for key in keys)
 
 
 def _named_values(request: Message) -> Iterator[tuple[str, object]]:
@@ -116,17 +154,14 @@ def _named_values(request: Message) -> Iterator[tuple[str, object]]:
             messages += (item for item in field_values(field, content) if isinstance(item, Message))
 
 
-def _renewable_uuids(saga: Saga, repeated: Set[StepName]) -> dict[UUID, int]:
-    """Return the number of each `saga.uuid()` that comes after the last one in the requests of the steps that stay."""
-    if not isinstance(saga.plan, FunctionPlan):
-        return {}
-
-    numbers = _function_uuids(saga)
-    kept = (step for step in saga.plan.added.values() if step.name not in repeated)
-    requests = (step.request + step.compensation_request + step.lookup_request for step in kept)
-    used = (uuid for request in requests for uuid in _uuids_in(request.decode("latin-1")))
-    last_kept = max((numbers.get(uuid, 0) for uuid in used), default=0)
-    return {uuid: number for uuid, number in numbers.items() if number > last_kept}
+def _uuids_of_kept_steps(saga: Saga, repeated: Set[StepName]) -> dict[UUID, StepName]:
+    """Return each UUID in the requests of a function's steps that stay, with the first such step."""
+    steps = saga.plan.added.values() if isinstance(saga.plan, FunctionPlan) else ()
+    kept: dict[UUID, StepName] = {}
+    for step in (step for step in steps if step.name not in repeated):
+        for uuid in _uuids_in((step.request + step.compensation_request + step.lookup_request).decode("latin-1")):
+            kept.setdefault(uuid, step.name)
+    return kept
 
 
 def _function_uuids(saga: Saga) -> dict[UUID, int]:

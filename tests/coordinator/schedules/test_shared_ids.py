@@ -120,3 +120,41 @@ async def test_backfill_of_one_key_starts_its_month_once():
 
         assert first.started_saga_ids == second.existing_saga_ids == ["settle-2100-01~keys-02"]
         assert books.events.count("02+6") == 1
+
+
+@within_40_days
+async def test_day_runs_although_retention_has_erased_the_labels_of_the_month():
+    async with office("0 5 1 * *", keys=["31"]) as books:
+        await books.until(8)
+        books.keys = None
+        await books.deploy("0 6 30,31 * *")
+        await books.until(31 * 24 - 1)
+
+        assert books.events.count("+6") == 2
+
+
+@within_40_days
+async def test_key_that_joins_a_renamed_day_late_hides_no_failure():
+    async with office("0 5 1 * *", keys=["02", "acme", "globex"]) as books:
+        await books.until(8)
+        await books.deploy("0 6 * * *")
+        await books.until(24)
+        await books.put("globex", "0 9 * * *")
+        books.failing = {"acme+6"}
+        await books.until(24 + 7)
+        await books.rehearsal.client.delete_schedule(books.settle, "globex")
+        await books.until(24 + 9)
+
+        (day, *_) = (await books.status()).recent_periods
+        assert (day.saga_id, day.committed_count, day.key_count) == ("settle-2100-01-02~keys", 2, 3)
+
+
+@within_40_days
+async def test_backfill_queues_nothing_for_a_key_whose_month_is_running():
+    async with office("0 5 1 * *", keys=["15"], overlap=False) as books:
+        books.durations = {"15+5": 5 * DAY}
+        await books.until(7)
+        await books.run(first="2100-01", last="2100-01")
+        await books.until(8)
+
+        assert (await books.status(key="15")).queued_count == 0

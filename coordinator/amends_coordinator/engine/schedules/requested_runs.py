@@ -31,7 +31,7 @@ async def refuse_if_unsafe(
     Call this after looking for the periods' sagas, so that it also covers one that was deleted just now.
     """
     first_id = periods[0].saga_id.rpartition(AGAIN)[0] if is_again else periods[0].saga_id
-    first_id = first_id.removesuffix(rules.TAKEN_SUFFIX)
+    first_id = rules.plain_id(first_id)
     may_be_deleted = first_id <= row.cron.saga_id_at(await scheduler.deletion_horizon_s())  # Ids sort by time.
     if is_again and not may_be_deleted:
         saga_id = rules.saga_id_of(row, periods[0]._replace(saga_id=first_id))

@@ -7,7 +7,7 @@ becomes daily, whichever comes second would take the other's saga for its own, a
 from collections.abc import Sequence
 
 from amends._protocol.metadata import FAIRNESS_LABEL
-from amends._protocol.schedules import SCHEDULE_LABEL, TICK_LABEL, Period
+from amends._protocol.schedules import DAY_S, SCHEDULE_LABEL, TICK_LABEL, Period
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.engine.schedules import rules
 from amends_coordinator.ports.ledger import Ledger
@@ -18,7 +18,7 @@ async def with_free_ids(ledger: Ledger, row: ScheduleRow, periods: Sequence[Peri
     """Add `TAKEN_SUFFIX` to the periods whose ids are taken. A period that has run under that id gets it again."""
     # `RunSchedule` has checked the requested periods of a function's row, which may be a thousand.
     unchecked = (period for period in periods if row.key is not None or not period.is_requested)
-    renamed = {period.saga_id: _renamed(period) for period in unchecked if may_share_id(row, period)}
+    renamed = {period.saga_id: _renamed(period) for period in unchecked if _may_share_id(row, period)}
     if not renamed:
         return list(periods)
 
@@ -38,7 +38,7 @@ def _renamed(period: Period) -> Period:
     return period._replace(saga_id=period.saga_id + rules.TAKEN_SUFFIX)
 
 
-def may_share_id(row: ScheduleRow, period: Period) -> bool:
+def _may_share_id(row: ScheduleRow, period: Period) -> bool:
     """Whether this is the month of a key such as 15, or a day or an hour in a month that `for_each` has listed."""
     month_id = rules.month_id_of(row, period)
     if row.key is not None:
@@ -49,11 +49,12 @@ def may_share_id(row: ScheduleRow, period: Period) -> bool:
 
 
 def _is_other_work(row: ScheduleRow, period: Period, saga: Saga) -> bool:
-    """A saga of the same definition counts as the period's own if it has no labels, so that nothing runs twice."""
+    """In doubt, a saga of the same definition counts as the period's own, so that nothing runs twice."""
     if saga.plan.name != row.definition_name:
         return True
 
     is_of_month = saga.labels.get(TICK_LABEL) == rules.month_id_of(row, period)
     if row.key is None:
-        return is_of_month
+        # Retention may have erased the labels. A day's own saga begins on that day, in any time zone.
+        return is_of_month or saga.created_time < rules.instant(period.tick.timestamp() - 2 * DAY_S)
     return SCHEDULE_LABEL in saga.labels and not is_of_month and saga.labels.get(FAIRNESS_LABEL) != row.key

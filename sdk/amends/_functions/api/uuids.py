@@ -4,16 +4,20 @@ A function passes a UUID as the `request_id` of `CreateDisk`. A rewind deletes t
 old UUID, the provider would drop the request as a duplicate, and the saga would commit without a disk.
 
 A step that stays may have used any UUID from before it. So a new *series* begins with the first UUID after the last of
-those steps. A patch marks that place, and every later rewind retires the patch. The coordinator adds such a patch at an
-earlier place if an undone step has its request id from there.
+those steps. A patch marks that place, and every later rewind retires the patch. An undone step may have its request id
+from before that place, so the coordinator adds a series of its own for those UUIDs, such as `amends_uuids_1_only_2_5`.
 """
 
+import re
+from functools import cached_property
 from uuid import UUID
 
 from amends._functions.runs.replaying_run import Run
 from amends._protocol.keys import function_uuid
 from amends._protocol.saga_functions import REWOUND_PATCH, SERIES_PATCH
 from amends.v1.saga_service_pb2 import Patch
+
+_LISTED = re.compile(rf"{SERIES_PATCH}(\d+)_only_(.+)")
 
 
 class Uuids:
@@ -23,6 +27,12 @@ class Uuids:
         self._run = run
         self._count = 0
         self._series = 0
+
+    @cached_property
+    def _listed_series(self) -> dict[int, int]:
+        """The coordinator's latest series for each call that it has listed, by the call's number."""
+        matches = filter(None, map(_LISTED.fullmatch, self._run.coordinator.retired_patches))
+        return dict(sorted((int(number), int(match[1])) for match in matches for number in match[2].split("_")))
 
     def next(self) -> UUID:
         self._count += 1
@@ -35,4 +45,5 @@ class Uuids:
             if name in retired or (may_begin and self._run.is_patched(Patch(name=name))):
                 self._series = series
 
-        return function_uuid(self._run.saga_id, self._run.coordinator.create_time_us, self._count, self._series)
+        latest = max(self._series, self._listed_series.get(self._count, 0))
+        return function_uuid(self._run.saga_id, self._run.coordinator.create_time_us, self._count, latest)

@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 from sqlalchemy.orm import Session
 
-from amends import Guarantee, Retry, RetryRefusedError, RunningSaga, Saga, Service, Signal
+from amends import Compensated, Guarantee, Retry, RetryRefusedError, RunningSaga, Saga, Service, Signal
 from amends.v1.operator_service_pb2 import ListDeadLettersRequest
 from amends.v1.operator_service_pb2_grpc import OperatorServiceStub
 from amends.v1.saga_pb2 import Offer
@@ -19,6 +19,7 @@ from tests.system.sagas.repairs.trips import (
     assert_clean_commit,
     book,
     open_letters,
+    outcome,
     pay,
     refusal,
     rehearsed,
@@ -226,7 +227,7 @@ async def remove_disk(body: dict[str, str]) -> None:
 
 @cloud.saga(**REPAIR)
 async def posted(saga: RunningSaga) -> None:
-    await saga.call("disk", post_disk({"name": "boot", "idempotency_key": "order-1"}))
+    await saga.call("disk", post_disk({"name": "boot", "Idempotency-Key": "order-1"}))
     await saga.pivot(pay())
 
 
@@ -264,7 +265,7 @@ FAILURES = pytest.mark.parametrize(
 async def test_request_id_in_a_dictionary_is_refused(rehearsal):
     await start_and_stop(rehearsal, posted(), "refuse pay")
 
-    assert "has sent its own idempotency_key" in await refusal(retry(rehearsal, from_steps=["disk"]))
+    assert "has sent its own Idempotency-Key" in await refusal(retry(rehearsal, from_steps=["disk"]))
 
 
 @FAILURES
@@ -273,7 +274,7 @@ async def test_request_id_in_a_dictionary_is_refused(rehearsal):
 async def test_repeat_of_a_childs_request_id_is_refused(rehearsal, cause, from_steps, is_nested):
     await start_and_stop(rehearsal, hosting("order-1", is_nested), cause)
 
-    assert "step disk has sent its own request_id" in await refusal(retry(rehearsal, from_steps=from_steps))
+    assert "step disk has a child that has sent its own" in await refusal(retry(rehearsal, from_steps=from_steps))
 
 
 @rehearsed(cloud)
@@ -291,6 +292,21 @@ async def test_dead_letter_and_offers_name_a_childs_request_id(rehearsal):
 @rehearsed(cloud)
 async def test_repeated_child_gets_a_new_request_id(rehearsal, cause, from_steps, request_id):
     handle, _ = await start_and_stop(rehearsal, hosting(request_id, is_nested=True), cause)
+
+    await retry(rehearsal, from_steps=from_steps)
+
+    await assert_clean_commit(handle)
+    assert disks == {"boot"}
+
+
+@FAILURES
+@pytest.mark.parametrize("reference", ["key", "key_uuid"])
+@rehearsed(cloud)
+async def test_child_may_send_the_key_of_its_declared_parent(rehearsal, cause, from_steps, reference):
+    saga = Saga("parent", input=StringValue, **REPAIR)
+    saga.step("disk", server(getattr(saga, reference)), compensation=remove_server())
+    saga.pivot("pay", pay())
+    handle, _ = await start_and_stop(rehearsal, saga(StringValue()), cause)
 
     await retry(rehearsal, from_steps=from_steps)
 
@@ -343,11 +359,12 @@ async def test_parallel_steps_that_are_all_repeated_get_new_request_ids(rehearsa
     assert disks == {"left", "right"}
 
 
+@pytest.mark.parametrize("step", ["left", "right"])
 @rehearsed(cloud)
-async def test_last_of_two_parallel_steps_gets_a_new_request_id_by_itself(rehearsal):
+async def test_one_of_two_parallel_steps_gets_a_new_request_id_by_itself(rehearsal, step):
     handle, _ = await start_and_stop(rehearsal, mirror(), "refuse pay")
 
-    await retry(rehearsal, from_steps=["right"])
+    await retry(rehearsal, from_steps=[step])
 
     await assert_clean_commit(handle)
     assert disks == {"left", "right"}
@@ -388,20 +405,15 @@ async def referenced(saga: RunningSaga) -> None:
     await saga.pivot(pay())
 
 
-@pytest.mark.parametrize(
-    ("call", "step", "other", "expected"),
-    [(referenced(), "disk", "book", {"boot"}), (mirror(), "left", "right", {"left", "right"})],
-    ids=["same-uuid", "later-uuid"],
-)
 @rehearsed(cloud)
-async def test_request_id_that_a_step_that_stays_would_change_with_is_refused(rehearsal, call, step, other, expected):
-    handle, _ = await start_and_stop(rehearsal, call, "refuse pay")
+async def test_request_id_whose_uuid_a_step_that_stays_has_sent_is_refused(rehearsal):
+    handle, _ = await start_and_stop(rehearsal, referenced(), "refuse pay")
 
-    assert f"step {step} has sent its own request_id" in await refusal(retry(rehearsal, from_steps=[step]))
+    assert "Add --from book, which has the same UUID" in await refusal(retry(rehearsal, from_steps=["disk"]))
 
-    await retry(rehearsal, from_steps=[step, other])
+    await retry(rehearsal, from_steps=["book"])
     await assert_clean_commit(handle)
-    assert disks == expected
+    assert disks == {"boot"}
 
 
 @cloud.saga(**REPAIR)
@@ -413,16 +425,51 @@ async def coded(saga: RunningSaga) -> None:
 
 
 @rehearsed(cloud)
-async def test_step_that_stays_with_a_part_of_a_renewed_uuid_stops_the_saga_until_it_is_repeated(rehearsal):
+async def test_later_uuid_of_a_step_that_stays_keeps_its_value(rehearsal):
     handle, _ = await start_and_stop(rehearsal, coded(), "refuse pay")
 
     await retry(rehearsal, from_steps=["disk"])
-    (letter,) = await open_letters(rehearsal)
-    assert "HISTORY_MISMATCH" in str(letter)
 
-    await retry(rehearsal, from_steps=["book"])
     await assert_clean_commit(handle)
     assert disks == {"boot"}
+
+
+@cloud.step(guarantee=Guarantee.KEY)
+async def release_disk(request_id: str) -> None:
+    if request_id not in request_ids:
+        disks.remove("boot")
+    request_ids.append(request_id)
+
+
+@cloud.saga(**REPAIR)
+async def leased(saga: RunningSaga, undo_id: str = "") -> None:
+    undo_id = undo_id or str(saga.uuid())
+    await saga.call(book("room"))
+    await saga.call("disk", create_disk("boot", str(saga.uuid())), compensation=release_disk(undo_id))
+    await saga.pivot(pay())
+
+
+@rehearsed(cloud)
+async def test_second_compensation_gets_a_new_request_id(rehearsal):
+    handle, _ = await start_and_stop(rehearsal, leased(), "refuse pay")
+    trouble.add("refuse pay")
+    await retry(rehearsal, from_steps=["disk"])
+    await open_letters(rehearsal)
+    assert disks == {"boot"}
+
+    await handle.abort("the customer has left")
+
+    assert isinstance(await outcome(handle), Compensated)
+    assert disks == set()
+
+
+@rehearsed(cloud)
+async def test_fixed_request_id_of_a_compensation_is_refused(rehearsal):
+    await start_and_stop(rehearsal, leased("undo-1"), "refuse pay")
+
+    problem = await refusal(retry(rehearsal, from_steps=["disk"]))
+
+    assert "step disk has a compensation with its own request_id" in problem
 
 
 @rehearsed(cloud)
