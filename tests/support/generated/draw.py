@@ -113,7 +113,7 @@ def _draw_sagas_and_faults(dice, seed):
 
 
 def _compatible(incidents):
-    """A rehearsal cannot start a node without its ledger, and nobody else may release a restore's hold."""
+    """An outage would delay a restart beyond its planned time, and nobody else may release a restore's hold."""
     if any(each.kind == "ledger_outage" for each in incidents):
         return tuple(each for each in incidents if each.kind not in RESTARTS)
     restores = [each for each in incidents if each.kind == "restore"][:1]

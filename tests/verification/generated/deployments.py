@@ -21,8 +21,9 @@ POLL_S = 0.01
 class Deployment(Rehearsal):
     """A rehearsal with the operations that only the owner of a system has."""
 
-    def __init__(self, services, **options):
-        super().__init__(services, **options)
+    def __init__(self, services, *, fault, **options):
+        super().__init__(services, fault=fault, **options)
+        self._network = fault
         self._services = services
         self._registry = RegistryServiceStub(self.channel)
         self._starts_held = False
@@ -97,6 +98,11 @@ class Deployment(Rehearsal):
         """A running node's clock never steps back, so this takes a restart."""
         await self._stop_node(1)
         self.step_clock(-lead_s)
+
+    async def _start(self):
+        """A node that starts during an outage of its ledger exits, and its supervisor starts it again."""
+        await _until(lambda: not self._network.is_ledger_down)
+        await super()._start()
 
     async def _stop_node(self, downtime_s):
         await _until(lambda: self._incarnation, interval_s=1)

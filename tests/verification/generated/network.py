@@ -105,12 +105,16 @@ class Network(NoFault):
             raise LedgerUnavailableError("the reply was lost")
         return result
 
+    @property
+    def is_ledger_down(self):
+        return self._is_active("ledger_outage")
+
     def ledger_outages(self):
         """Return a context manager. An outage also hits reads, sweeps and heartbeats, which have no hook."""
         opened = MemoryAccess._opened
 
         def open_unless_down(ledger):
-            if self._is_active("ledger_outage"):
+            if self.is_ledger_down:
                 raise LedgerUnavailableError("the database is unreachable")
             return opened(ledger)
 
