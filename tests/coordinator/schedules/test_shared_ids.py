@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from amends_coordinator.ports.ledger import UnreadableSagaError
 from tests.coordinator.schedules.office import DAY, office
 from tests.support.virtual_time import on_virtual_time
 
@@ -158,3 +159,17 @@ async def test_backfill_queues_nothing_for_a_key_whose_month_is_running():
         await books.until(8)
 
         assert (await books.status(key="15")).queued_count == 0
+
+
+@within_40_days
+async def test_unreadable_saga_with_a_keys_id_stops_no_other_key(monkeypatch):
+    async def unreadable(saga_id):
+        raise UnreadableSagaError(saga_id, "its row was edited")
+
+    async with office("0 5 * * *", keys=["02", "28"]) as books:
+        await books.until(24 + 6)
+        await books.deploy("0 6 3 * *")
+        monkeypatch.setattr(books.rehearsal._incarnation.coordinator._ledger, "load_outline", unreadable)
+        await books.until(2 * 24 + 7)
+
+        assert [books.events.count(event) for event in ("02+6", "28+6")] == [0, 1]

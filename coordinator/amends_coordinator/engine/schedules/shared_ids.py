@@ -10,7 +10,7 @@ from amends._protocol.metadata import FAIRNESS_LABEL
 from amends._protocol.schedules import DAY_S, SCHEDULE_LABEL, TICK_LABEL, Period
 from amends_coordinator.core.model.saga import Saga
 from amends_coordinator.engine.schedules import rules
-from amends_coordinator.ports.ledger import Ledger
+from amends_coordinator.ports.ledger import Ledger, UnreadableSagaError
 from amends_coordinator.ports.ledger.schedules import ScheduleRow
 
 
@@ -28,7 +28,10 @@ async def with_free_ids(ledger: Ledger, row: ScheduleRow, periods: Sequence[Peri
         if rules.saga_id_of(row, _renamed(period)) in existing:
             return True
         saga_id = rules.saga_id_of(row, period)
-        stored = await ledger.load_outline(saga_id) if saga_id in existing else None
+        try:
+            stored = await ledger.load_outline(saga_id) if saga_id in existing else None
+        except UnreadableSagaError:  # It has its own dead letter, and must not stop the other schedules.
+            return False
         return stored is not None and _is_other_work(row, period, stored.saga)
 
     return [_renamed(period) if period.saga_id in renamed and await is_taken(period) else period for period in periods]
