@@ -131,8 +131,13 @@ def _ids_of_step(definition: CompiledDefinition, saga: Saga, action: Intent, *, 
                 Direction.COMPENSATION,
                 "has a compensation with",
             )
-            sent += (found for found in undo if found.value.encode() not in (action.response or b""))
+            sent += (found for found in undo if not _is_from_service(found.value.encode(), action))
     return sent
+
+
+def _is_from_service(value: bytes, action: Intent) -> bool:
+    """Whether the service has made a value, so that the repeat gets a new one. It may also echo the order's number."""
+    return value in (action.response or b"") and value not in action.request
 
 
 def _has_key(api: ApiDependencies, saga: Saga, found: _SentId) -> bool:

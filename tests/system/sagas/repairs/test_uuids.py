@@ -472,6 +472,24 @@ async def test_fixed_request_id_of_a_compensation_is_refused(rehearsal):
     assert "step disk has a compensation with its own request_id" in problem
 
 
+@cloud.step(guarantee=Guarantee.KEY)
+async def order_disk(order: str) -> str:
+    return f"disk of {order}"
+
+
+@cloud.saga(**REPAIR)
+async def echoed(saga: RunningSaga, order: str) -> None:
+    await saga.call("disk", order_disk(order), compensation=release_disk(order))
+    await saga.pivot(pay())
+
+
+@rehearsed(cloud)
+async def test_fixed_request_id_of_a_compensation_is_refused_although_the_response_repeats_it(rehearsal):
+    await start_and_stop(rehearsal, echoed("order-1"), "refuse pay")
+
+    assert "has a compensation with its own request_id" in await refusal(retry(rehearsal, from_steps=["disk"]))
+
+
 @rehearsed(cloud)
 async def test_a_step_that_keeps_its_key_keeps_its_request_id(rehearsal):
     handle, _ = await start_and_stop(rehearsal, backup(), "refuse book room")
